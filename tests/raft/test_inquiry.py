@@ -1,7 +1,10 @@
 """Asking a server how it is: the one a client is connected to, the next that answers, or one by name."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
+from functools import partial
+from math import inf
 from pathlib import Path
 from typing import Any
 
@@ -13,18 +16,22 @@ from copycat.errors import (
     ClosedError,
     ConfigurationError,
     ConnectError,
+    IndeterminateError,
+    NotYetSupportedError,
     ProtocolError,
     QueryTimeoutError,
 )
+from copycat.io.transport.local import LocalTransport
 from copycat.io.transport.tcp import TcpTransport
 from copycat.io.transport.transport import Connection, Transport
 from copycat.raft.client.backup import fetch_backup
 from copycat.raft.client.client import RaftClient
-from copycat.raft.inquiry import administer, change_members, in_words
+from copycat.raft.inquiry import SINCE, administer, change_members, in_words
+from copycat.raft.protocol.levels import OWN
 from copycat.raft.protocol.members import Change, ChangeRequest, Member
 from copycat.raft.protocol.rights import Act
-from copycat.raft.protocol.status import AccessRequest
-from copycat.raft.protocol.wire import HEADER_STATUS, Tag
+from copycat.raft.protocol.status import AccessOutcome, AccessRequest
+from copycat.raft.protocol.wire import HEADER_ACCESS, HEADER_STATUS, Tag, encode_msgpack
 from copycat.util.address import Address
 from tests.raft.client.loops import Cluster, now, turn, virtual
 
@@ -119,6 +126,64 @@ async def test_who_is_not_let_in_hears_so_at_once(
     with pytest.raises(AuthenticationError, match="takes nobody without a certificate"):
         await asked(Unwelcoming(), tmp_path)
     assert now() == started
+
+
+SILENT, NEVER = None, inf
+
+
+@asynccontextmanager
+async def servers_that_rise(
+    after: Sequence[float | None], level: int
+) -> AsyncIterator[tuple[Transport, list[Address]]]:
+    """Servers that have a level after so many seconds, and do every act; or are silent."""
+    transport, addresses = LocalTransport(), [Address(f"host-{number}", 1) for number in range(len(after))]
+    began = now()
+
+    def serve(seconds: float | None, connection: Connection, frames: list[bytes]) -> None:
+        if seconds is SILENT:
+            return
+        if frames[0][0] == Tag.STATUS:
+            levels = {OWN: level if now() - began >= seconds else level - 1}
+            connection.send(HEADER_STATUS.pack(Tag.STATUS_ANSWER, 1) + encode_msgpack({"levels": levels}))
+        else:
+            connection.send(HEADER_ACCESS.pack(Tag.ACCESS_ANSWER, 1) + encode_msgpack(AccessOutcome(index=7)))
+
+    for address, seconds in zip(addresses, after, strict=True):
+        await transport.listen(address, lambda hello, _connection: hello, partial(serve, seconds))
+    yield transport, addresses
+    await transport.close()
+
+
+@pytest.mark.parametrize("act", SINCE)
+@pytest.mark.parametrize("after", [(NEVER, 0), (SILENT, 0), (0.5,), (SILENT, NEVER, 0.5)], ids=str)
+@virtual
+async def test_one_server_that_has_the_level_of_an_act_is_enough(act: Act, after: tuple[float | None, ...]) -> None:
+    async with servers_that_rise(after, SINCE[act]) as (transport, addresses):
+        assert (await administer(transport, addresses, AccessRequest(act, []), 30)).index == 7
+
+
+@pytest.mark.parametrize("act", SINCE)
+@pytest.mark.parametrize("timeout", [0.4, 30, None])
+@pytest.mark.parametrize("after", [(NEVER,), (NEVER, NEVER), (SILENT, SILENT, NEVER)], ids=str)
+@virtual
+async def test_an_act_is_not_sent_while_no_server_has_its_level(
+    act: Act, timeout: float | None, after: tuple[float | None, ...]
+) -> None:
+    async with servers_that_rise(after, SINCE[act]) as (transport, addresses):
+        began = now()
+        with pytest.raises(NotYetSupportedError, match="not every member knows this yet, and nothing happened"):
+            await administer(transport, addresses, AccessRequest(act, []), timeout)
+        assert now() - began <= min(timeout or 1, 1)
+
+
+@pytest.mark.parametrize("act", SINCE)
+@virtual
+async def test_asking_silent_servers_for_their_level_counts_against_the_timeout(act: Act) -> None:
+    async with servers_that_rise([SILENT] * 3, SINCE[act]) as (transport, addresses):
+        began = now()
+        with pytest.raises(IndeterminateError, match=r"within 0\.8 s: host-0:1: no answer"):
+            await administer(transport, addresses, AccessRequest(act, []), 0.8)
+        assert now() - began == pytest.approx(0.8)
 
 
 def test_what_is_left_of_a_time_is_told_as_people_write_it() -> None:

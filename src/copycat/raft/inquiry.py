@@ -7,7 +7,7 @@ certain. A change that was made already counts as done, so repeating does no har
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
@@ -174,10 +174,17 @@ async def administer(
     """Have an act of administration done, within `timeout` seconds (None: no limit). Raises: as `change_members`; and
     NotYetSupportedError for one that not every member knows.
     """
+    what, loop = str(asked.act), asyncio.get_running_loop()
+    began = loop.time()
     if asked.act in SINCE:
-        await _require_level(transport, addresses, SINCE[asked.act], str(asked.act))
+        seconds = ANSWER_SECONDS if timeout is None else min(ANSWER_SECONDS, timeout / 2)  # the act needs time, too
+        await _require_level(transport, addresses, SINCE[asked.act], what, seconds)
     return await _make_certain(
-        lambda address, seconds: ask_access(transport, address, asked, seconds), addresses, str(asked.act), timeout
+        lambda address, seconds: ask_access(transport, address, asked, seconds),
+        addresses,
+        what,
+        timeout,
+        spent=loop.time() - began,
     )
 
 
@@ -185,19 +192,38 @@ SINCE: Final = {Act.QUOTA: Level.QUOTAS, Act.QUOTAS: Level.QUOTAS, Act.OPEN_ETCD
 """Acts that the first release with users does not know: it would hang up."""
 
 
-async def _require_level(transport: Transport, addresses: Sequence[Address], level: Level, what: str) -> None:
-    """Raises NotYetSupportedError if a server says that the cluster has not come to this level."""
-    for address in addresses:
-        try:
-            status = await ask_status(transport, address, ANSWER_SECONDS)
-        except (CopycatError, OSError):
-            continue
-        if status.get("levels", {}).get(OWN, level) < level:
-            raise NotYetSupportedError(
-                f"{what}: not every member knows this yet, and nothing happened: `copycat status` says who holds the "
-                "level of copycat back"
-            )
-        return
+async def _require_level(
+    transport: Transport, addresses: Sequence[Address], level: Level, what: str, seconds: float
+) -> None:
+    """Raise NotYetSupportedError if servers answer, and none of them has come to this level within `seconds`.
+
+    Levels only rise, and a follower may lag: one server that has the level proves that all know it.
+    """
+    is_lacking = False
+
+    async def comes_to_it(address: Address) -> bool:
+        nonlocal is_lacking
+        with suppress(CopycatError, OSError):
+            while (await ask_status(transport, address, seconds)).get("levels", {}).get(OWN, level) < level:
+                is_lacking = True
+                await asyncio.sleep(PAUSE_SECONDS)
+            return True
+        return False
+
+    has_it = False
+    async with asyncio.TaskGroup() as group:
+        asked = [group.create_task(comes_to_it(address)) for address in addresses]
+        with suppress(TimeoutError):
+            for answer in asyncio.as_completed(asked, timeout=seconds):
+                if has_it := await answer:
+                    break
+        for task in asked:
+            task.cancel()
+    if is_lacking and not has_it:
+        raise NotYetSupportedError(
+            f"{what}: not every member knows this yet, and nothing happened: `copycat status` says who holds the "
+            "level of copycat back"
+        )
 
 
 class Answered(Protocol):
@@ -219,13 +245,14 @@ async def _make_certain(
     what: str,
     timeout: float | None,
     on_delay: Callable[[str], None] = lambda _why: None,
+    spent: float = 0.0,
 ) -> R:
-    """Ask until it is done. `ask` asks the server at an address, for so many seconds.
+    """Ask until it is done. `ask` asks the server at an address, for so many seconds. spent: of `timeout`, before.
 
     Without a timeout it goes on also when no server takes this process's certificate, for that may be replaced.
     """
     loop = asyncio.get_running_loop()
-    deadline = None if timeout is None else loop.time() + timeout
+    deadline = None if timeout is None else loop.time() + timeout - spent
     refusal: dict[str, str] = {}  # the leader's latest, by who passed it on
     silent: dict[str, str] = {}  # who could not tell anything since
     may_be_done = False
