@@ -2,21 +2,26 @@
 
     CopycatError
     ├── RetryableError            try again; nothing happened
-    │   ├── NoLeaderError
-    │   ├── ConnectError          (also ConnectionError)
-    │   ├── QueryTimeoutError     (also TimeoutError)
+    │   ├── UnavailableError      the cluster does not answer, whatever the call
+    │   │   ├── NoLeaderError
+    │   │   ├── ConnectError      (also ConnectionError)
+    │   │   └── QueryTimeoutError (also TimeoutError)
     │   ├── OverloadedError
+    │   │   └── QueueFullError
     │   ├── ConflictError
     │   └── LockTimeoutError      (also TimeoutError)
-    │       └── NoAnswerError     (also NoLeaderError)
+    │       ├── NoAnswerError     (also NoLeaderError)
+    │       ├── AlreadyHeldError  (also UsageError)
+    │       └── QueueEmptyError
     ├── IndeterminateError        it may or may not have happened; look before repeating
     │   └── CommandTimeoutError   (also TimeoutError)
-    ├── SessionError              start over: the session is gone
+    ├── SessionError              start over: what rested on the session is gone
     │   ├── SessionExpiredError
     │   ├── ClosedError
     │   └── LostError
     │       ├── LockLostError
-    │       └── LeadershipLostError
+    │       ├── LeadershipLostError
+    │       └── MembershipLostError
     ├── UsageError                fix my code or my configuration
     │   ├── ConfigurationError    (also ValueError)
     │   ├── SerializationError    (also TypeError)
@@ -42,6 +47,7 @@
     ├── StorageError              call someone: the disk or its contents
     │   ├── CorruptionError
     │   ├── DirectoryInUseError
+    │   ├── DirectoryGoneError
     │   ├── ForeignDirectoryError
     │   └── LogError
     └── InvariantError            a bug in Copycat: the member has stopped itself
@@ -78,11 +84,15 @@ class RetryableError(CopycatError):
     """Nothing happened; the same call may succeed later."""
 
 
-class NoLeaderError(RetryableError):
+class UnavailableError(RetryableError):
+    """The base of the errors of an outage: the cluster did not answer, whatever the call was."""
+
+
+class NoLeaderError(UnavailableError):
     """No leader could be reached; a majority of the members is needed."""
 
 
-class ConnectError(RetryableError, ConnectionError):
+class ConnectError(UnavailableError, ConnectionError):
     """No server answered. `tried` maps each address to why it failed."""
 
     def __init__(self, message: str = "", *, tried: dict[str, str] | None = None) -> None:
@@ -90,12 +100,16 @@ class ConnectError(RetryableError, ConnectionError):
         self.tried: dict[str, str] = dict(tried or {})
 
 
-class QueryTimeoutError(RetryableError, TimeoutError):
+class QueryTimeoutError(UnavailableError, TimeoutError):
     """A query got no answer in time. Queries change nothing, so it is safe to repeat."""
 
 
 class OverloadedError(RetryableError):
     """Refused without effect, because a limit was reached: calls in flight, space on a disk, or memory."""
+
+
+class QueueFullError(OverloadedError):
+    """So many items wait in the queue as `limit` allows. Nothing was put."""
 
 
 class ConflictError(RetryableError):
@@ -109,6 +123,10 @@ class LockTimeoutError(RetryableError, TimeoutError):
 class NoAnswerError(LockTimeoutError, NoLeaderError):
     """The cluster did not answer in time, so it is not known whether another process has the lock. The request was
     withdrawn."""
+
+
+class QueueEmptyError(LockTimeoutError):
+    """The queue had no item to hand out in time."""
 
 
 class IndeterminateError(CopycatError):
@@ -133,7 +151,7 @@ class CommandTimeoutError(IndeterminateError, TimeoutError):
 
 
 class SessionError(CopycatError):
-    """The session is gone; open a new one."""
+    """The session is gone, and what rested on it. Unless the Copycat was closed, it begins another by itself."""
 
 
 class SessionExpiredError(SessionError):
@@ -235,6 +253,10 @@ class PermissionDeniedError(UsageError):
 
 PERMISSION_DENIED = PermissionDeniedError.__name__
 """What a result is called that stands for it."""
+
+
+class AlreadyHeldError(UsageError, LockTimeoutError):
+    """A body asked, with a timeout, for what it holds itself. It would wait in vain, however often it asks."""
 
 
 class NotHeldError(UsageError, RuntimeError):
