@@ -143,6 +143,12 @@ def members(name: str, thing: Any) -> Iterator[tuple[str, Any]]:
         yield from ((f"{name}.{each}", found.value) for each, found in thing.__members__.items())
 
 
+def former_names(thing: Any) -> dict[str, str]:
+    """What the objects of a class still answer to, out of sight, and what that is called now."""
+    known: dict[str, str] = getattr(thing, "_former", {}) if isinstance(thing, type) else {}
+    return {name: now for name, now in known.items() if not hasattr(thing, name)}
+
+
 def numbers() -> Iterator[tuple[str, Any]]:
     """Ids of operations and events, kinds, tags, codes; what ends in MAX or BYTES is a limit, which may change."""
     for name, module in modules(NUMBERED):
@@ -159,6 +165,7 @@ def defaults() -> Iterator[tuple[str, Any]]:
         yield from members(name, thing)
         functions = {} if isinstance(thing, EnumType) else {name: thing}
         functions |= {f"{name}.{each}": found for each, found in inspect.getmembers(thing) if each[0] != "_"}
+        functions |= {f"{name}.{each}": getattr(thing, now, None) for each, now in former_names(thing).items()}
         for path, function in functions.items():
             if not callable(function) or not str(getattr(function, "__module__", "")).startswith("copycat"):
                 continue

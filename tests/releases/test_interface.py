@@ -10,6 +10,7 @@ import shutil
 from collections.abc import Mapping
 from functools import cache
 from pathlib import Path
+from pkgutil import resolve_name
 from typing import Any
 
 import griffe
@@ -72,8 +73,19 @@ def breakages(old: griffe.Module, new: griffe.Module) -> list[str]:
         owner = path.removesuffix(".__init__").rpartition(".")[2]
         if path.endswith(tuple(PARTS)) or f"{owner}({parameter}=)" in DERIVED or is_left_out_now(each):
             continue
+        if each.kind is griffe.BreakageKind.OBJECT_REMOVED and is_out_of_sight(path):
+            continue
         found.append(f"{each.kind.value}: {path}{f'({parameter})' if parameter else ''}")
     return found
+
+
+def is_out_of_sight(path: str) -> bool:
+    """Whether a member of a class has another name now, and the objects of the class still answer to this one."""
+    owner, _, name = path.rpartition(".")
+    try:
+        return name in getattr(resolve_name(owner), "_former", ())
+    except (ImportError, AttributeError):  # the class itself is gone
+        return False
 
 
 def is_left_out_now(found: griffe.Breakage) -> bool:
@@ -171,7 +183,7 @@ def test_names_bases_and_parameters_are_missed(tmp_path: Path) -> None:
 
 
 CHANGED = (
-    ("errors.py", "class NoLeaderError(RetryableError)", "class NoLeaderError(CopycatError)"),
+    ("errors.py", "class NoLeaderError(UnavailableError)", "class NoLeaderError(CopycatError)"),
     ("errors.py", "default_outcome = Outcome.APPLIED", "default_outcome = Outcome.UNKNOWN"),
     ("raft/protocol/entries.py", "CONFIGURE = 3", "CONFIGURE = 4"),
     ("raft/protocol/entries.py", "TICK = 6", "TICK = 9"),

@@ -14,7 +14,7 @@ import copycat
 from copycat import atomic, blocking, collections, coordination
 from copycat.errors import CopycatError, ResourceTypeError
 from copycat.resource.loading import resources_in
-from copycat.util.first_guesses import SIGNS
+from copycat.util.first_guesses import SIGNS, explained, formerly
 from tests.resource.harness import Replicas, connect
 
 SHIPPED = resources_in(atomic, collections, coordination)
@@ -71,7 +71,7 @@ def test_without_await_the_calls_are_those_of_copycat_blocking() -> None:
 def test_what_is_named_instead_is_there_and_the_guess_is_not(kind: Any) -> None:
     for each in (kind, getattr(blocking, kind.__name__)):
         for guess, call in getattr(each, "_instead", {}).items():
-            assert guess in SIGNS or not hasattr(each, guess)
+            assert guess in SIGNS or not hasattr(each, guess)  # which none has of the form put(ex=)
             assert all(hasattr(each, name) for name in re.findall(r"(?<!cc)\.(\w+)\(", call)), call
 
 
@@ -177,3 +177,42 @@ def test_resources_are_looked_for_in_the_package_itself(kind: Any) -> None:
     with pytest.raises(ImportError, match=f"'{kind.__name__}' from 'copycat': it is in {place}, and without await in"):
         getattr(copycat, kind.__name__)
     assert getattr(import_module(place), kind.__name__) is kind
+
+
+@formerly("end", why="_reason")
+class Base:
+    _reason = "late"
+
+    def _end(self) -> str:
+        return "base"
+
+
+@formerly("begin")
+class Derived(Base):
+    def _begin(self) -> str:
+        return "begun"
+
+    def _end(self) -> str:
+        return "derived"
+
+
+def test_former_names_work_and_are_out_of_sight() -> None:
+    thing: Any = Derived()
+
+    assert (thing.begin(), thing.end(), thing.why) == ("begun", "derived", "late")
+    assert [name for name in dir(thing) if name[0] != "_"] == []
+    assert not hasattr(Base(), "begin")
+
+
+def test_a_keyword_that_is_not_taken_is_answered_with_those_that_are() -> None:
+    def put(key: str, *, shared: bool = False) -> int:
+        return len(key)
+
+    call: Any = explained(put, {"put(ex=)": "put(key, ttl=seconds)"})
+
+    assert call("ann", shared=True) == 3
+    for guess, instead in {"ex": "put(key, ttl=seconds)", "share": "shared=", "nx": "put(key, shared)"}.items():
+        with pytest.raises(TypeError, match=re.escape(f"put() takes no {guess}=: write {instead}")):
+            call("ann", **{guess: 1})
+    with pytest.raises(TypeError, match="has no len"):
+        call(5)

@@ -1,11 +1,26 @@
-"""First guesses of people who know other libraries, such as `counter.incr()`: the error names the call that there is.
+"""Names that an object answers to, although `dir`, `help`, editors and type checkers do not know them.
 
-These are no second names, since none of them works. So `dir`, `help`, `hasattr` and type checkers do not know them.
+First guesses of people who know other libraries, such as `counter.incr()`, do not work: the error names the call that
+there is. Former names, which were public by accident and have an underscore now, keep working.
+
+A documented name that has a better twin stays in sight, and is `deprecated`: editors strike it through.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import wraps
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+
+if TYPE_CHECKING:
+    from typing_extensions import deprecated as deprecated
+else:
+
+    def deprecated(instead):
+        """Programs print nothing, and need no other library."""
+        return lambda old: old
+
+
+C = TypeVar("C", bound=type[Any])
+F = TypeVar("F", bound=Callable[..., Any])
 
 SIGNS: Final = {
     "()": (),
@@ -26,7 +41,8 @@ SIGNS: Final = {
 def explain(kind: type[Any], instead: Mapping[str, str]) -> None:
     """Have the objects of a class explain what does not work with them.
 
-    instead: by name, or by one of the SIGNS, what to write. Those of the classes above it stay.
+    instead: what to write, by name, by one of the SIGNS, or by a method and a keyword that it does not take, as
+    "put(ex=)". Those of the classes above it stay.
     """
     known: dict[str, str] = {**getattr(kind, "_instead", {}), **instead}
     kind._instead = known
@@ -38,6 +54,39 @@ def explain(kind: type[Any], instead: Mapping[str, str]) -> None:
             setattr(kind, method, _refusal(sign, instead[sign]))
     if "len()" in instead:
         kind.__bool__ = _is_there
+    for method in {guess.partition("(")[0] for guess in instead if guess.endswith("=)")}:
+        setattr(kind, method, explained(getattr(kind, method), instead))
+
+
+def explained(function: F, instead: Mapping[str, str] | None = None) -> F:
+    """Have a plain function answer a keyword that it does not take with what to write: as `instead` says, or with the
+    keywords that it has."""
+
+    @wraps(function)
+    def call(*given: Any, **named: Any) -> Any:
+        try:
+            return function(*given, **named)
+        except TypeError:
+            if answer := _explain_keyword(function, named, instead or {}):
+                raise TypeError(answer) from None
+            raise
+
+    return cast("F", call)
+
+
+def formerly(*names: str, **renamed: str) -> Callable[[C], C]:
+    """Have the objects of a class answer to what earlier releases called their members: `@formerly("end")`.
+
+    names: each is `_name` now. renamed: by its former name, what a member is called now. Those of the classes above it
+    stay.
+    """
+
+    def keep(kind: Any) -> Any:
+        kind._former = {**getattr(kind, "_former", {}), **{name: f"_{name}" for name in names}, **renamed}
+        kind.__getattr__ = _explain_name
+        return kind
+
+    return keep
 
 
 def without_await(instead: Mapping[str, str]) -> dict[str, str]:
@@ -50,11 +99,27 @@ def without_await(instead: Mapping[str, str]) -> dict[str, str]:
 
 def _explain_name(self: object, name: str) -> Any:
     """Called for what an object does not have."""
+    if now := getattr(type(self), "_former", {}).get(name):
+        return getattr(self, now)
     kind = type(self).__name__
-    call = type(self)._instead.get(name)  # type: ignore[attr-defined]  # `explain` has set it
+    call = getattr(type(self), "_instead", {}).get(name)
     if call is None:
         raise AttributeError(f"{kind!r} object has no attribute {name!r}", name=name, obj=self)
     raise AttributeError(f"{kind} has no {name!r}: write {call}")
+
+
+def _explain_keyword(function: Callable[..., Any], named: Iterable[str], instead: Mapping[str, str]) -> str | None:
+    """None: it takes all of these."""
+    from difflib import get_close_matches
+    from inspect import signature
+
+    name, known = function.__name__, [each for each in signature(function).parameters if each != "self"]
+    for guess in named:
+        if guess not in known:
+            near = [f"{each}=" for each in get_close_matches(guess, known, n=1)]
+            call = instead.get(f"{name}({guess}=)") or "".join(near) or f"{name}({', '.join(known)})"
+            return f"{name}() takes no {guess}=: write {call}"
+    return None
 
 
 def _explain_making(make: Callable[..., None], call: str) -> Callable[..., None]:
