@@ -9,9 +9,9 @@ process, because a fork copies all of it.
 Only forks made by Python are seen. `HiddenFile` keeps locks from the children of others, and where it cannot, `heirs`
 finds them.
 
-What root makes in a user's directory is to be that user's, or the user's own programs could not open it again. The
-owner of a directory may put links into it at any moment, and root would write, or give away, what they lead to. So
-nothing is given by its name, but by a descriptor of what was made there.
+What root makes in a user's directory is to be that user's, or the user's own programs could not open it again. What a
+user makes in the directory of a group is to be that group's. The others may put links into it at any moment, and this
+process would write, or give away, what they lead to. So nothing is given by its name, but by a descriptor.
 
 Source: fork(2), openat(2), fchown(2), proc(5).
 """
@@ -33,8 +33,9 @@ from functools import partial
 from operator import call
 from signal import SIG_BLOCK, SIG_SETMASK, pthread_sigmask, valid_signals
 from types import BuiltinFunctionType
-from typing import Final
+from typing import Final, NamedTuple
 
+from copycat.errors import ConfigurationError
 from copycat.util.lazy_import import paused_collector, wait_for_loading
 
 CLOSE_RANGE: Final = 436
@@ -47,8 +48,11 @@ PATIENCE_SECONDS: Final = 5.0
 
 STANDARD_STREAMS: Final = (0, 1, 2)
 
-Owner = tuple[int, int]
-"""A user's number, and a group's."""
+GROUP_FILE: Final = "group-{}"
+"""Says that a directory is for all users of the group with this number. Its mode alone would not: volumes of containers
+may be written by a group that no one has asked for."""
+
+UNCHANGED: Final = -1
 
 OPEN_MAX = 10_240
 """How many files macOS lets a process open at most whose hard limit is none, as usual. Source: its setrlimit(2)."""
@@ -202,13 +206,58 @@ def _close_range() -> Callable[[int, int, int], int]:
     return partial(system, CLOSE_RANGE)
 
 
+class Owner(NamedTuple):
+    """To whom a file is to belong, by numbers or UNCHANGED. is_group: all users of the group may use it."""
+
+    user: int
+    group: int
+    is_group: bool = False
+
+    def give(self, file: int) -> None:
+        """Give away an open file or directory. Raises: OSError."""
+        os.fchown(file, self.user, self.group)
+        if self.is_group:
+            mode = os.fstat(file).st_mode
+            os.fchmod(file, stat.S_IMODE(mode) | (stat.S_ISGID | 0o770 if stat.S_ISDIR(mode) else 0o660))
+
+
 def owner_in(directory: int) -> Owner | None:
-    """Return to whom the files belong that this process makes in this open directory; None: to itself, as
-    everywhere."""
-    if os.geteuid() != 0:
-        return None
+    """Return to whom the files belong that this process makes in this open directory; None: to itself alone, as
+    everywhere. Raises: OSError."""
     there = os.fstat(directory)
-    return (there.st_uid, there.st_gid) if there.st_uid else None
+    user = there.st_uid if there.st_uid and os.geteuid() == 0 else UNCHANGED
+    if there.st_mode & stat.S_IWGRP:
+        with suppress(FileNotFoundError):
+            os.stat(GROUP_FILE.format(there.st_gid), dir_fd=directory, follow_symlinks=False)
+            return Owner(user, there.st_gid, is_group=True)
+    return None if user == UNCHANGED else Owner(user, there.st_gid)
+
+
+def group_number(group: object) -> int:
+    """Find a group of this host by its name or number.
+
+    Raises TypeError; ConfigurationError if there is none, or this process is neither one of it nor root's.
+    """
+    import grp  # only here: most programs have none
+
+    if isinstance(group, str):
+        try:
+            number = grp.getgrnam(group).gr_gid
+        except (KeyError, ValueError):
+            if not group.isdecimal():
+                raise ConfigurationError(f"this host has no group {group!r}: see `id`", option="group") from None
+            number = int(group)  # as in containers, whose groups have no names
+    elif isinstance(group, int) and not isinstance(group, bool):
+        number = group
+    else:
+        raise TypeError(f"group is {group!r}; it must be the name or the number of a group of this host")
+    if not 0 <= number < LAST:
+        raise ConfigurationError(f"group is {group!r}; its number must be from 0 to {LAST - 1}", option="group")
+    if os.geteuid() != 0 and number not in (os.getegid(), *os.getgroups()):
+        raise ConfigurationError(
+            f"user {os.geteuid()} is not in group {group!r}: add it, and start this program again", option="group"
+        )
+    return number
 
 
 def become_owner(directory: str, needed: Iterable[str]) -> None:
@@ -236,25 +285,32 @@ def become_owner(directory: str, needed: Iterable[str]) -> None:
 
 
 def give_socket(path: str) -> None:
-    """Give the socket at `path`, which was made just now, to the owner of its directory. Raises: OSError."""
+    """Let those use the socket at `path`, which was made just now, whose directory it is in. Raises: OSError."""
     directory = os.open(os.path.dirname(path) or ".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        if (owner := owner_in(directory)) is not None:
-            _give_socket(os.path.basename(path), directory, owner)
+        if (owner := owner_in(directory)) is None:
+            os.chmod(path, 0o600)
+        else:
+            give_by_name(os.path.basename(path), directory, owner)
     finally:
         os.close(directory)
 
 
-def _give_socket(name: str, directory: int, owner: Owner) -> None:
+def give_by_name(name: str, directory: int, owner: Owner) -> None:
+    """Give away a file or socket in an open directory, if it has no other name, and is no link. Raises: OSError."""
+    mode = 0o660 if owner.is_group else 0o600
     if not hasattr(os, "O_PATH"):  # as on macOS, where a socket cannot be opened
-        os.chown(name, *owner, dir_fd=directory, follow_symlinks=False)
+        os.chown(name, owner.user, owner.group, dir_fd=directory, follow_symlinks=False)
+        os.chmod(name, mode, dir_fd=directory, follow_symlinks=False)
         return
-    made = os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
+    file = os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
     try:
-        if stat.S_ISSOCK(os.fstat(made).st_mode):
-            os.chown(f"/proc/self/fd/{made}", *owner)
+        there = os.fstat(file)
+        if there.st_nlink == 1 and (stat.S_ISSOCK(there.st_mode) or stat.S_ISREG(there.st_mode)):
+            os.chown(f"/proc/self/fd/{file}", owner.user, owner.group)
+            os.chmod(f"/proc/self/fd/{file}", mode)
     finally:
-        os.close(made)
+        os.close(file)
 
 
 def make_room(count: int) -> None:

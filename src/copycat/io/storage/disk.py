@@ -28,6 +28,7 @@ from copycat.io.storage.locks import (
     lock_file,
     make_directory,
 )
+from copycat.util.open_files import group_number
 
 
 class File(Protocol):
@@ -140,19 +141,28 @@ class OsDisk:
     """The disk of the operating system. Files are 0600 and directories 0700: logs hold users' data.
 
     It can keep to one directory, which is then the same for it wherever that is moved: see `Place`.
+
+    group: of this host, by its name or number, to which the directory is given that is entered. Then files are 0660
+    and directories 2770 there, for every disk. Raises: as `group_number`.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, group: str | int | None = None) -> None:
+        self._group = None if group is None else group_number(group)
         self._place: Place | None = None
 
     def enter(self, path: str) -> None:
         """Make the directory unless it is there, and keep to it until `leave`. Harmless when repeated.
 
-        Raises: OSError.
+        Raises: OSError; ConfigurationError if it cannot be the group's.
         """
         if self._place is None:
             self.make_directory(path)
-            self._place = Place(path)
+            with contextlib.ExitStack() as undo:
+                place = undo.enter_context(contextlib.closing(Place(path)))
+                if self._group is not None:
+                    place.share(self._group)
+                undo.pop_all()
+            self._place = place
 
     def leave(self) -> None:
         """Follow its path again, as that of every other directory. Harmless when repeated."""
@@ -202,7 +212,7 @@ class OsDisk:
             created.append(missing)
             missing = missing.parent
         for directory in reversed(created):
-            make_directory(str(directory))
+            make_directory(str(directory), self._group, is_above=directory != created[0])
             self.sync_directory(str(directory.parent))
         if not stat.S_ISDIR(os.stat(path).st_mode):
             raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), path)

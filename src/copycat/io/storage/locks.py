@@ -12,18 +12,36 @@ import errno
 import fcntl
 import os
 import re
+import stat
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-from copycat.errors import DirectoryGoneError, DirectoryInUseError
-from copycat.util.open_files import HiddenFile, Owner, forget, kept_from_children, owner_in
+from copycat.errors import ConfigurationError, DirectoryGoneError, DirectoryInUseError
+from copycat.util.open_files import (
+    GROUP_FILE,
+    UNCHANGED,
+    HiddenFile,
+    Owner,
+    forget,
+    give_by_name,
+    kept_from_children,
+    owner_in,
+)
 
 LOCK_FILE = "lock"
 DATA_FILE = "metadata-a"
 """It is made when a member begins in a directory, and then written in place for as long as the data exists."""
+
+UNNAMED = "copycat-new-"
+"""How the name begins of what is made for a group, until it has its rights."""
+UNNAMED_SECONDS = 600.0
+"""An older one is of a process that was killed just then."""
+
+OWN_NAMES = re.compile(r"lock|next|socket|keeper\.log|clients|metadata-[ab](\.tmp)?|copycat-\d+-\d+\.[a-z.]+")
+"""Of the files that Copycat makes in a data directory. Whatever else is there is not given to a group."""
 
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 
@@ -35,7 +53,8 @@ class Place:
     that goes away. So a process opens its directory once, and reaches everything in it from there. Whether its data is
     still what others find at the path is a question of its own, which `is_in_place` answers.
 
-    No link in the directory is followed, and what root makes there belongs to the directory's owner.
+    No link in the directory is followed. What root makes there belongs to the directory's owner, and what any user
+    makes in the directory of a group to that group.
 
     descriptor: -1 once it is closed. Raises: OSError. Source: openat(2).
     """
@@ -44,7 +63,6 @@ class Place:
         self.path = path
         self._inside = path.rstrip("/") + "/"
         self.descriptor = kept_from_children(lambda: os.open(path, _DIRECTORY))
-        self._owner = owner_in(self.descriptor)
         self._data = -1  # open, so that no other file gets its number
         self._finding = threading.Lock()
 
@@ -88,18 +106,61 @@ class Place:
                 os.close(opened)
 
     def open(self, path: str, flags: int) -> int:
-        """Open as os.open does, with O_CREAT for a file that only its owner may read."""
+        """Open as os.open does, with O_CREAT for a file that only the users of the directory may read."""
         with self.find(path) as (name, within):
-            if flags & os.O_CREAT and self._owner is not None:
-                with contextlib.suppress(FileExistsError):
-                    return _given(os.open(name, flags | os.O_EXCL, 0o600, dir_fd=within), self._owner)
+            if flags & os.O_CREAT and (owner := owner_in(self.descriptor)) is not None:
                 flags &= ~os.O_CREAT  # only what is made here is given away
+                with contextlib.suppress(FileNotFoundError):
+                    return os.open(name, flags | os.O_NOFOLLOW, dir_fd=within)
+                with contextlib.suppress(FileExistsError):
+                    return self._make(name, within, flags | os.O_CREAT | os.O_EXCL, owner)
             return os.open(name, flags | os.O_NOFOLLOW, 0o600, dir_fd=within)
+
+    def _make(self, name: str, within: int, flags: int, owner: Owner) -> int:
+        """A file of a group gets its name last. If its maker were killed before it had its rights, no other user could
+        take over."""
+        if not owner.is_group:
+            return _given(os.open(name, flags, 0o600, dir_fd=within), owner)
+        unnamed = _unnamed()
+        made = os.open(unnamed, flags, 0o600, dir_fd=self.descriptor)
+        try:
+            owner.give(made)
+            os.link(unnamed, name, src_dir_fd=self.descriptor, dst_dir_fd=within, follow_symlinks=False)
+        except BaseException:
+            os.close(made)
+            raise
+        finally:
+            with contextlib.suppress(OSError):  # `share` does it then
+                os.unlink(unnamed, dir_fd=self.descriptor)
+        return made
 
     def make_directory(self, path: str) -> None:
         """Make one in it, unless it is there."""
         with self.find(path) as (name, within):
-            _make_directory(name, within)
+            owner = owner_in(self.descriptor)
+            if owner is not None and owner.is_group:
+                _make_for_group(name, within, owner)
+            else:
+                _make_directory(name, within)
+
+    def share(self, group: int) -> None:
+        """Make it the directory of this group, with the files that this user has made in it; root: that any has.
+
+        Harmless when repeated, and while it is in use. Raises: ConfigurationError; OSError.
+        """
+        there, owner, wanted = os.fstat(self.descriptor), owner_in(self.descriptor), Owner(UNCHANGED, group, True)
+        if owner is not None and owner.is_group and owner.group != group:
+            raise _not_for(
+                self.path, group, f"it is the directory of group {owner.group}. Name that, or use `chgrp -R`"
+            )
+        if there.st_mode & stat.S_ISVTX:
+            raise _not_for(self.path, group, "only their owners may remove files there. Choose a directory in it")
+        if there.st_gid != group or there.st_mode & stat.S_IRWXG != stat.S_IRWXG:
+            if os.geteuid() not in (0, there.st_uid):
+                raise _not_for(self.path, group, f"it belongs to user {there.st_uid}. Open it so as that user first")
+            wanted.give(self.descriptor)
+        _mark(self.descriptor, wanted)
+        _give_all(self.descriptor, wanted, OWN_NAMES.fullmatch)
 
     def close(self) -> None:
         """Close its descriptors. Harmless when repeated."""
@@ -110,27 +171,99 @@ class Place:
                 os.close(descriptor)
 
 
-def make_directory(path: str) -> None:
+def make_directory(path: str, group: int | None = None, *, is_above: bool = False) -> None:
     """Make one in a directory that is there, unless it is, too. Only its owner may enter it: that of the other, if this
-    is root."""
+    is root. group: whose users may, too. is_above: it is on their way only, and is made as `mkdir -p` would."""
     above, name = os.path.split(os.path.abspath(path))
     within = os.open(above, _DIRECTORY)
     try:
-        _make_directory(name, within)
+        if group is None or is_above:
+            _make_directory(name, within, 0o700 if group is None else 0o755)
+        else:
+            user = (owner_in(within) or Owner(UNCHANGED, group)).user
+            _make_for_group(name, within, Owner(user, group, is_group=True), is_marked=True)
     finally:
         os.close(within)
 
 
-def _make_directory(name: str, within: int) -> None:
+def _make_directory(name: str, within: int, mode: int = 0o700) -> None:
     with contextlib.suppress(FileExistsError):
-        os.mkdir(name, 0o700, dir_fd=within)
+        os.mkdir(name, mode, dir_fd=within)
         if (owner := owner_in(within)) is not None:
             os.close(_given(os.open(name, _DIRECTORY | os.O_NOFOLLOW, dir_fd=within), owner))
 
 
+def _make_for_group(name: str, within: int, owner: Owner, *, is_marked: bool = False) -> None:
+    """It gets its name last, as a file does: another user may come at the same moment. One that is marked is not empty,
+    so it is never replaced by that user's."""
+    with contextlib.suppress(FileNotFoundError):
+        os.stat(name, dir_fd=within, follow_symlinks=False)
+        return
+    unnamed = _unnamed()
+    os.mkdir(unnamed, 0o700, dir_fd=within)
+    try:
+        made = _given(os.open(unnamed, _DIRECTORY | os.O_NOFOLLOW, dir_fd=within), owner)
+        try:
+            if is_marked:
+                _mark(made, owner)
+        finally:
+            os.close(made)
+        os.rename(unnamed, name, src_dir_fd=within, dst_dir_fd=within)
+    except OSError as error:
+        with contextlib.suppress(OSError):
+            os.unlink(f"{unnamed}/{GROUP_FILE.format(owner.group)}", dir_fd=within)
+        with contextlib.suppress(OSError):
+            os.rmdir(unnamed, dir_fd=within)
+        if error.errno not in (errno.ENOTEMPTY, errno.EEXIST):  # another process was quicker
+            raise
+
+
+def _unnamed() -> str:
+    return f"{UNNAMED}{os.urandom(8).hex()}"
+
+
+def _mark(directory: int, owner: Owner) -> None:
+    """Say that it is the directory of this group. That is synced: no file of the group is to outlast it."""
+    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+    with contextlib.suppress(FileExistsError):
+        os.close(_given(os.open(GROUP_FILE.format(owner.group), flags, 0o600, dir_fd=directory), owner))
+        os.fsync(directory)
+
+
+def _give_all(directory: int, owner: Owner, is_own: Callable[[str], object]) -> None:
+    """Give a group what it lacks in an open directory, as far as this user may, and remove what never got a name."""
+    listed = os.open(".", _DIRECTORY, dir_fd=directory)  # threads would share the position of the other
+    try:
+        names = os.listdir(listed)
+    finally:
+        os.close(listed)
+    for name in names:
+        with contextlib.suppress(FileNotFoundError):  # the holder has removed it just now
+            there = os.stat(name, dir_fd=directory, follow_symlinks=False)
+            is_directory = stat.S_ISDIR(there.st_mode)
+            lacks = there.st_gid != owner.group or there.st_mode & 0o060 != 0o060
+            if name.startswith(UNNAMED) and time.time() > there.st_ctime + UNNAMED_SECONDS:
+                with contextlib.suppress(OSError):  # it is in no one's way
+                    (os.rmdir if is_directory else os.unlink)(name, dir_fd=directory)
+            elif not (lacks and is_own(name) and os.geteuid() in (0, there.st_uid)):
+                continue
+            elif not is_directory:
+                give_by_name(name, directory, owner)
+            else:
+                inner = _given(os.open(name, _DIRECTORY | os.O_NOFOLLOW, dir_fd=directory), owner)
+                try:
+                    _give_all(inner, owner, bool)
+                finally:
+                    os.close(inner)
+
+
+def _not_for(directory: str, group: int, reason: str) -> ConfigurationError:
+    return ConfigurationError(f"{directory} cannot be given to group {group}: {reason}", option="group")
+
+
 def _given(made: int, owner: Owner) -> int:
     try:
-        os.fchown(made, *owner)
+        owner.give(made)
     except BaseException:
         os.close(made)
         raise

@@ -8,6 +8,7 @@ import errno
 import os
 import stat
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -304,6 +305,12 @@ def explain(directory: str, error: OSError) -> StorageError:
         advice = "a file is in the place of the directory: remove it or choose another directory"
     elif error.errno in (errno.EACCES, errno.EPERM):
         advice = f"user {os.geteuid()} may not write there: change its owner or choose another directory"
+        with suppress(OSError):
+            there = os.stat(directory)
+            if there.st_mode & stat.S_IWGRP and there.st_gid not in (os.getegid(), *os.getgroups()):
+                advice += f", or add this user to its group, {there.st_gid}"
+            elif there.st_uid != os.geteuid() or error.filename not in (None, directory):
+                advice += ". Several users share a directory if each opens it with group=, its owner first"
     elif error.errno == errno.EROFS:
         advice = "the file system is mounted read-only: choose another directory"
     elif is_full(error):
