@@ -8,8 +8,7 @@ import pytest
 from copycat.raft.core.effects import ChangeRefused, MembershipChanged, Send
 from copycat.raft.core.events import ChangeProposed, TransferRequested
 from copycat.raft.protocol.messages import TimeoutNow, VoteRequest
-from copycat_trials.search.core_disk import list_of
-from copycat_trials.search.cores import CoreCluster
+from copycat_trials.search.cores import CoreCluster, list_of
 from tests.raft.core.member import committed, messages, ready
 
 

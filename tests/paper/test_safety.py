@@ -8,8 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from copycat_trials.search.core_disk import FakeBlock
-from copycat_trials.search.cores import CoreCluster
+from copycat_trials.search.cores import CoreCluster, FakeBlock
 
 SEEDS = range(6)
 

@@ -57,8 +57,7 @@ from copycat.raft.core.leader import Leader
 from copycat.raft.core.raft import Raft
 from copycat.raft.protocol.messages import Message
 from copycat.testing.simulator.invariants import ClusterWatch, MembershipWatch, Watch
-from copycat_trials.search.core_disk import FakeBlock, list_of, read_list
-from copycat_trials.search.cores import CoreNode, append_of
+from copycat_trials.search.cores import CoreNode, FakeBlock, append_of, list_of, read_list
 from tests.raft.core.member import START, blocks_of
 from tests.scenarios.words import log_of, members_of, message_in_words, positions
 

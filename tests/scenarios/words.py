@@ -17,7 +17,7 @@ from copycat.raft.protocol.messages import (
     VoteRequest,
     VoteResponse,
 )
-from copycat_trials.search.core_disk import FakeDisk
+from copycat_trials.search.cores import FakeDisk
 
 
 def terms(blocks: Sequence[BlockHead]) -> str:

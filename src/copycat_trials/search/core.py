@@ -20,8 +20,7 @@ from copycat.raft.core.effects import ReadReady
 from copycat.raft.core.events import ChangeProposed, Event, Reachable, ReadRequested, Received, Unreachable
 from copycat.raft.core.leader import ROUNDS, Leader
 from copycat.testing.simulator.cluster import SimulationError
-from copycat_trials.search.core_disk import list_of
-from copycat_trials.search.cores import CoreCluster, CoreNode
+from copycat_trials.search.cores import CoreCluster, CoreNode, list_of
 from copycat_trials.search.plan import Mishap, Plan, PlanError, PlanOutcome
 
 WRITE: Final = b""

@@ -1,4 +1,4 @@
-"""Locks and elections: two judges with different knowledge check that one client holds at a time.
+"""Locks, elections and permits: two judges with different knowledge check that no more clients hold than may.
 
 `judge_holders` sees what all clients were sure of: no token is granted twice, and while a client is sure that it holds,
 no client is granted a later one. `LockModel` finds an order of the recorded calls in which each grant comes after the
@@ -11,16 +11,26 @@ from collections.abc import Iterator
 from contextlib import AsyncExitStack
 from functools import partial
 from random import Random
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Final
 
-from copycat.coordination import DistributedLeaderElection, DistributedLock, HeldLock, Term
+from copycat.coordination import (
+    DistributedLeaderElection,
+    DistributedLock,
+    DistributedLocks,
+    DistributedReadWriteLock,
+    DistributedSemaphore,
+    HeldLock,
+    Term,
+    hold_all,
+)
 from copycat.coordination.claims import Claimant, Grant
 from copycat.coordination.scope import HeldScope
+from copycat.coordination.semaphore import LIMIT_MAX
 from copycat.errors import LostError
 from copycat.handle import Copycat
 from copycat.testing.history import History
 from copycat.testing.linearizability import Model
-from copycat.testing.models import LockModel
+from copycat.testing.models import LockModel, SemaphoreModel
 from copycat.testing.recorder import Caller
 from copycat_trials.workload.work import JUDGE, Check, HoldingNotes, Site, Work, judge_holders, linearizable
 
@@ -167,3 +177,108 @@ class ElectionWork(ClaimWork):
             await asyncio.sleep(seconds)
         finally:
             listener.close()
+
+
+# -- several holders at a time -----------------------------------------------------------------------------------------
+
+Ask = tuple[int, int]  # permits, and their limit
+
+
+class PermitWork(ClaimWork):
+    """Every client wants some of the permits."""
+
+    path = "permits"
+    kind: ClassVar[type[Claimant]] = DistributedSemaphore
+    rule = "21"
+    uses = (1, 2, 10, 40)
+    model = SemaphoreModel
+    everything: ClassVar[Ask] = (3, 3)
+    is_shared = True
+
+    async def create(self, client: Copycat, path: str, kind: Any) -> Any:
+        return await self.create_later(client, path, kind)
+
+    async def conclude(self, client: Copycat) -> None:
+        if self.is_there:
+            await super().conclude(client)
+
+    def ask(self, chooser: Random) -> Ask:
+        permits, limit = self.everything
+        return chooser.randint(1, permits), limit
+
+    def share(self, ask: Ask) -> Ask:
+        return ask
+
+    def scope(self, claimant: Any, timeout: float, ask: Ask) -> HeldScope[Any]:
+        permits, limit = ask
+        scope: HeldScope[Any] = claimant.hold(permits=permits, limit=limit, timeout=timeout)
+        return scope
+
+
+class ReadWriteWork(PermitWork):
+    """Every client reads, or now and then writes."""
+
+    path = "rules"
+    kind = DistributedReadWriteLock
+    everything = (LIMIT_MAX, LIMIT_MAX)
+
+    def ask(self, chooser: Random) -> Ask:
+        return chooser.choice(((1, LIMIT_MAX), (1, LIMIT_MAX), self.everything))
+
+    def scope(self, claimant: Any, timeout: float, ask: Ask) -> HeldScope[Any]:
+        enter = claimant.write if ask == self.everything else claimant.read
+        scope: HeldScope[Any] = enter(timeout=timeout)
+        return scope
+
+
+# -- a lock for each of some things ------------------------------------------------------------------------------------
+
+ACCOUNTS: Final = ("ann", "bob", "cid")
+
+
+class LocksWork(Work):
+    """Every client moves something from one account to another, or looks at one."""
+
+    path = "accounts"
+
+    def __init__(self, site: Site) -> None:
+        super().__init__(site)
+        self._holding = HoldingNotes(site.recorder, self.path)
+
+    async def use(self, name: str, client: Copycat, chooser: Random) -> None:
+        locks: DistributedLocks[str] | None = await self.create_later(client, self.path, DistributedLocks[str])
+        if locks is None:
+            return
+
+        async def act() -> None:
+            accounts = chooser.sample(ACCOUNTS, chooser.choice((1, 2, 2)))
+            lease = chooser.choice((None, None, 1.5))
+            scopes = [locks.hold(account, timeout=chooser.uniform(1, 15), lease=lease) for account in accounts]
+            try:
+                async with hold_all(*scopes) as held:
+                    await self._hold(name, dict(zip(accounts, held, strict=True)), chooser)
+            except LostError:
+                pass
+
+        await self.repeat(chooser, lambda _: self.counted(act))
+
+    async def _hold(self, name: str, held: dict[str, HeldLock], chooser: Random) -> None:
+        for account, grant in held.items():
+            self._holding.grant(name, grant.token, thing=account)
+        for _ in range(chooser.choice((1, 2, 10))):
+            for account, grant in held.items():
+                if not self._holding.use(name, grant, thing=account):
+                    grant.check()  # raises
+            await asyncio.sleep(chooser.uniform(0, 0.5))
+
+    async def conclude(self, client: Copycat) -> None:
+        """20: a client that is gone holds nothing."""
+        if self.is_there:
+            locks: DistributedLocks[str] = await client.create(self.path, DistributedLocks[str])
+            async with hold_all(*map(locks.hold, ACCOUNTS), timeout=CONCLUDE_SECONDS) as held:
+                for account, grant in zip(ACCOUNTS, held, strict=True):
+                    self._holding.grant(JUDGE, grant.token, thing=account)
+
+    @classmethod
+    def judge(cls, history: History) -> Iterator[Check]:
+        yield judge_holders(history, cls.path, "21")

@@ -14,15 +14,13 @@ from copycat.resource import Commit
 from copycat.testing.history import History
 from copycat_trials.workload.bulk import BulkWork
 from copycat_trials.workload.cache import CacheWork
-from copycat_trials.workload.claims import ElectionWork, LockWork
+from copycat_trials.workload.claims import ElectionWork, LocksWork, LockWork, PermitWork, ReadWriteWork
 from copycat_trials.workload.counter import CounterWork
 from copycat_trials.workload.etcd import EtcdWork
 from copycat_trials.workload.group import GroupWork
 from copycat_trials.workload.guards import GuardsWork
 from copycat_trials.workload.ledger import LedgerMachine, LedgerWork, RushWork
-from copycat_trials.workload.locks import LocksWork
 from copycat_trials.workload.map import MapWork
-from copycat_trials.workload.permits import PermitWork, ReadWriteWork
 from copycat_trials.workload.presence import PresenceWork
 from copycat_trials.workload.queue import QueueWork
 from copycat_trials.workload.quotas import QuotasWork

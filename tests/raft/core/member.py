@@ -11,7 +11,7 @@ from copycat.raft.core.log_view import LogView
 from copycat.raft.core.raft import Raft
 from copycat.raft.protocol.messages import Append, AppendResponse, Message, PollResponse, SnapshotId, VoteResponse
 from copycat.testing.simulator.invariants import Watch
-from copycat_trials.search.core_disk import FakeBlock, list_of, read_list
+from copycat_trials.search.cores import FakeBlock, list_of, read_list
 
 START = 1_000
 CONFIGURATION = b"a,b,c"

@@ -6,7 +6,7 @@ from copycat.raft.core.effects import ChangeRefused, MembershipChanged
 from copycat.raft.core.events import Applied, ChangeProposed, Unreachable
 from copycat.raft.core.member_lists import Membership, who_is_missed
 from copycat.raft.core.recovering import acknowledgements
-from copycat_trials.search.core_disk import list_of
+from copycat_trials.search.cores import list_of
 from tests.raft.core.member import Member, elected, ready
 
 

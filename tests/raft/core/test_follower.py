@@ -10,7 +10,7 @@ from copycat.raft.core.follower import Follower
 from copycat.raft.core.log_view import LogView
 from copycat.raft.core.raft import Raft
 from copycat.raft.protocol.messages import AppendResponse, PollRequest, PollResponse
-from copycat_trials.search.core_disk import read_list
+from copycat_trials.search.cores import read_list
 from tests.raft.core.member import START, Member, answers, append_to, blocks_of, committed, messages, roles
 
 

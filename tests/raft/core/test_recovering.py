@@ -18,7 +18,7 @@ from copycat.raft.core.events import (
 )
 from copycat.raft.core.recovering import NEVER, Recovering
 from copycat.raft.protocol.messages import PollRequest, PollResponse, VoteRequest, VoteResponse
-from copycat_trials.search.core_disk import list_of
+from copycat_trials.search.cores import list_of
 from tests.raft.core.member import (
     START,
     Member,

@@ -37,8 +37,7 @@ from copycat.raft.core.log_view import LogView
 from copycat.raft.core.raft import Raft
 from copycat.raft.core.snapshot_transfer import PATIENCE_MS, PAUSE_MS_MAX
 from copycat.raft.protocol.messages import Install, InstallResponse, SnapshotId, VoteResponse
-from copycat_trials.search.core_disk import FakeDisk, read_list
-from copycat_trials.search.cores import CoreCluster
+from copycat_trials.search.cores import CoreCluster, FakeDisk, read_list
 from tests.raft.core.member import HISTORY, Member, answers, append_to, appends, blocks_of, messages, propose, ready
 
 ABC = read_list(0, b"a,b,c")

@@ -12,7 +12,7 @@ from copycat.raft.core.raft import Raft
 from copycat.raft.protocol.entries import BlockKind
 from copycat.raft.protocol.messages import AppendResponse, VoteRequest, VoteResponse
 from copycat.testing.simulator.invariants import ClusterWatch, MembershipWatch, Watch
-from copycat_trials.search.core_disk import list_of, read_list
+from copycat_trials.search.cores import list_of, read_list
 from tests.raft.core.member import Member, append_to, blocks_of, propose, ready
 
 

@@ -4,8 +4,7 @@ from functools import partial
 from random import Random
 
 from copycat.testing.simulator.cluster import SimulatedCluster
-from copycat_trials.seeds.duties import conclude
-from copycat_trials.seeds.run import Report, simulated
+from copycat_trials.seeds.run import Report, conclude, simulated
 from copycat_trials.seeds.schedules.alone import ALONE
 from copycat_trials.seeds.schedules.answers import ANSWERS
 from copycat_trials.seeds.schedules.copies import COPIES
