@@ -138,12 +138,17 @@ def _return_old_leader(
 
 
 def _draw_standstill(chance: Chance[SimulatedCluster]) -> Arguments | None:
+    """One at a time, for it needs a majority that works. With a visit it lasts until sessions have ended."""
+    if any(node.host is not None and node.host.is_paused for node in chance.ground.nodes.values()):
+        return None
     sides, chooser = _draw_sides_of_a_leader(chance), chance.chooser
+    visit = chooser.choice((0.0, chance.seconds(1, 2)))
     return sides and {
         **sides,
         "turned": (sides["side"][0], *(name for name in chance.ground.living_clients() if chooser.random() < 0.5)),
         "disk": chooser.choice((0.0, 0.5, 2.0)),
-        "asleep": chance.seconds(0.6, 4),
+        "asleep": chance.seconds(3, 6) if visit else chance.seconds(0.6, 4),
+        "visit": visit,
         "awake": chance.seconds(0.1, 3),
     }
 
@@ -155,27 +160,37 @@ def _stand_still(
     turned: tuple[str, ...],
     disk: float,
     asleep: float,
+    visit: float,
     awake: float,
 ) -> None:
     """A leader whose disk is slow, and that does not reach one member, stands still; it is cut off with some clients.
     Clients change sides, and it wakes, and has yet to notice that others elected another.
 
     turned: its side from then on. disk: seconds for each job; 0: it is as fast as ever. asleep, awake: how many seconds
-    it stands still, and is on its own after that."""
+    it stands still, and is on its own after that. visit: for how many seconds more it stands still while its clients
+    reach the others, where they may begin sessions of which it knows nothing."""
     leader, everywhere = side[0], (*side, *other)
     if disk:
-        cluster.later(2 * awake + asleep, cluster.slow_disk(leader, disk))
-    cluster.later(awake + asleep, cluster.partition([leader], [name for name in other if name in cluster.nodes][:1]))
+        cluster.later(2 * awake + asleep + visit, cluster.slow_disk(leader, disk))
+    cluster.later(
+        awake + asleep + visit, cluster.partition([leader], [name for name in other if name in cluster.nodes][:1])
+    )
 
     def sleep() -> None:
         resume, mend = cluster.pause(leader), cluster.partition(side, other)
 
-        def wake() -> None:
+        def let_visit() -> None:
             mend()
-            cluster.later(awake, cluster.partition(turned, [name for name in everywhere if name not in turned]))
+            cluster.later(visit, cluster.partition([leader], [name for name in everywhere if name != leader]))
+            cluster.later(visit, wake)
+
+        def wake() -> None:
+            rest = [name for name in everywhere if name not in turned]
+            cluster.later(awake, cluster.partition([leader], rest))
+            cluster.later(awake, cluster.partition(turned[1:], rest, refusing=True))  # so that they turn at once
             resume()
 
-        cluster.later(asleep, wake)
+        cluster.later(asleep, let_visit)
 
     cluster.later(awake / 4, sleep)
 

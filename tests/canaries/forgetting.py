@@ -1,4 +1,4 @@
-"""Mistakes about members that forget what they acknowledged."""
+"""Mistakes about members that forget what they acknowledged, or have slept through what others did."""
 
 from tests.canaries.canary import Canary
 
@@ -11,5 +11,14 @@ FORGETTING = (
         danger="a member that was put back elects one that lacks acknowledged writes",
         judges=("4", "5", "6", "11", "25", "26"),
         simulation="losses",
+    ),
+    Canary(
+        name="A leader that stood still says alone that a session has ended",
+        module="copycat.raft.server.admission",
+        before="self._confirm(origin, partial(_tell_end, origin, session_id))",
+        after="_tell_end(origin, session_id)",
+        danger="a client gives up a session that a later leader has let in, and everything that it holds",
+        judges=("18",),
+        simulation="standstills",
     ),
 )

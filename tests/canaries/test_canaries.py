@@ -14,6 +14,7 @@ FOUND = {
     "Term and vote are written and not synced": 104,
     "Events sent again on a new connection are heard again": 113,
     "The tokens of a lock start from the beginning again": 103,
+    "A leader that stood still says alone that a session has ended": 1,
 }
 """Of each kind one that its seed finds within a second."""
 

@@ -15,10 +15,9 @@ from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLock
 from copycat.errors import CopycatError, InvariantError
 from copycat.io.storage.segment import SEGMENT_HEADER_BYTES
-from copycat.raft.client.options import ClientState
 from copycat.raft.core.member_lists import majority
 from copycat.raft.protocol.members import Change
-from copycat.testing.simulator.cluster import SimulatedCluster, SimulationError, engine_of, simulate
+from copycat.testing.simulator.cluster import SimulatedCluster, SimulationError, judge_ends_of_sessions, simulate
 from copycat.testing.simulator.invariants import Invariants
 from copycat.testing.simulator.loop import Trace
 from copycat_trials.search.plan import Mishap, Plan, PlanError, PlanOutcome
@@ -160,26 +159,9 @@ class SteppedClients:
 
     async def open(self, name: str) -> CopycatClient:
         """Open a client, which must hear of the end of its session only when that has ended."""
-        sessions: list[int] = []
         client = await self.cluster.client(name, session_timeout=SESSION_SECONDS)
-
-        def on_state(state: ClientState) -> None:
-            engine = engine_of(client)
-            if state is ClientState.EXPIRED and self._lives(sessions[-1]):
-                self.cluster.problems.append(f"18: {name} says that session {sessions[-1]} has ended, and it lives")
-            elif state is ClientState.CONNECTED and engine is not None:
-                sessions.append(engine.session.id)
-
-        client.on_state_change(on_state)
-        on_state(ClientState.CONNECTED)
+        judge_ends_of_sessions(self.cluster, name)
         return client
-
-    def _lives(self, session: int) -> bool:
-        """Whether the member that has applied most has this session."""
-        drivers = [node.server.driver for node in self.cluster.nodes.values() if node.server is not None]
-        executors = [driver.executor for driver in drivers if driver is not None]
-        latest = max(executors, key=lambda executor: executor.applied_index, default=None)
-        return latest is not None and latest.sessions.get(session) is not None
 
     async def write(self, client: CopycatClient) -> None:
         values = await client.create("map", DistributedMap[str, int])

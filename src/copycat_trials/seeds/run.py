@@ -25,7 +25,7 @@ from copycat.errors import CopycatError
 from copycat.raft.core.leader import Leader
 from copycat.raft.protocol.levels import Level
 from copycat.testing.recorder import Recorder
-from copycat.testing.simulator.cluster import NAMES, SimulatedCluster, SimulationError, simulate
+from copycat.testing.simulator.cluster import NAMES, SimulatedCluster, SimulationError, judge_ends_of_sessions, simulate
 from copycat.testing.simulator.hindrance import Hindrance
 from copycat.testing.simulator.loop import SimulatedClock
 from copycat.testing.simulator.network import LinkRule
@@ -143,6 +143,7 @@ async def _run(
     for number in range(1, settings.clients + 1):
         beside = f"client-{number - 2}" if number > 2 else None  # they share their connections
         await workload.begin(f"client-{number}", beside=beside, session_timeout=settings.session_timeout)
+        judge_ends_of_sessions(cluster, f"client-{number}")
     end = cluster.loop.now + seconds
     if actions is None:
         chooser, length = cluster.streams["faults"], settings.fault_length

@@ -65,6 +65,62 @@ DIRECTORIES = (
         "return False",
         "an older copy counts for what it does not have",
     ),
+    _new(
+        "A member may forget a term",
+        "core.recovering",
+        "return acknowledged.term > raft.term",
+        "return False",
+        "an older copy votes again in a term, and counts for what it does not have",
+    ),
+    _new(
+        "A member may forget a vote",
+        "core.recovering",
+        'if acknowledged.voted and raft.vote == "":',
+        "if raft.term < 0:",
+        "it votes twice in a term, and two lead it",
+    ),
+    _new(
+        "A member may forget a start",
+        "server.incoming",
+        "if latest is not None and latest.supersedes(identity.starts[name]):",
+        "if raft.term < 0:",
+        "a copy from before a restart counts for what it does not have",
+    ),
+    _new(
+        "Followers do not remember what their leader had on its disk",
+        "core.follower",
+        "if request.held_index > raft.acknowledged[member].match_index:",
+        "if raft.term < 0:",
+        "an older copy of the leader elects a member that lacks acknowledged writes",
+    ),
+    _new(
+        "Half of the voters suffice while it is not certain who votes",
+        "core.leader",
+        "is_certain = len({each.active for each in raft.memberships.possible(raft.commit_index)}) == 1",
+        "is_certain = True",
+        "a leader commits what no majority of the other list has",
+    ),
+    _new(
+        "A member that was put back votes before it has everything",
+        "core.recovering",
+        "if min(raft.durable_index, role.verified_index) >= role.target_index:",
+        "if role.target_index >= 0:",
+        "it elects a member that lacks acknowledged writes",
+    ),
+    _new(
+        "A first member with a new disk stays a cluster of its own",
+        "server.identity",
+        "if self._is_from_former_cluster(hello):",
+        "if not hello.cluster_id:",
+        "two clusters accept writes under one name",
+    ),
+    _new(
+        "A new directory adopts the cluster that knew another one",
+        "server.identity",
+        "if known != self.incarnation:",
+        "if known is None:",
+        "a member that has lost everything takes part under its old name",
+    ),
 )
 
 

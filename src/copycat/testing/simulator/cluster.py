@@ -29,6 +29,7 @@ from copycat.client import CopycatClient
 from copycat.errors import ConfigurationError, CopycatError, ForeignDirectoryError, check
 from copycat.io.transport.transport import Transport
 from copycat.raft.client.engine import ClientEngine
+from copycat.raft.client.options import ClientState
 from copycat.raft.core.config import RaftConfig
 from copycat.raft.protocol.members import Member
 from copycat.raft.server.duties import QUIET_MS
@@ -623,6 +624,21 @@ def _brief(node: Node) -> str:
         f"{status.role} in term {status.term}, leader {status.leader}, applied {status.applied_index} of "
         f"{status.last_index}" + (f", {status.failure}" if status.failure else "")
     )
+
+
+def judge_ends_of_sessions(cluster: SimulatedCluster, name: str) -> None:
+    """18: from now on, this client may learn that its session has ended only once a member has applied that end."""
+    client, sessions = cluster.clients[name], list[int]()
+
+    def on_state(state: ClientState) -> None:
+        engine = engine_of(client)
+        if state is ClientState.EXPIRED and sessions[-1] not in cluster.invariants.ended:
+            cluster.problems.append(f"18: {name} says that session {sessions[-1]} has ended, and it lives")
+        elif state is not ClientState.EXPIRED and engine is not None and engine.session.id:
+            sessions.append(engine.session.id)
+
+    client.on_state_change(on_state)
+    on_state(ClientState.CONNECTED)
 
 
 def engine_of(client: CopycatClient) -> ClientEngine | None:

@@ -66,7 +66,7 @@ class Invariants:
         self.states_compared = 0
         self.snapshots_compared = 0
         self.on_expired: Callable[[int], object] = lambda _session: None  # told once of each
-        self._expired: set[int] = set()  # only tested
+        self.ended: set[int] = set()  # the sessions whose end some member has applied; only tested
         self.levels: Mapping[str, int] = {}  # as they were raised last
         self.on_raised: Callable[[Mapping[str, int]], object] = lambda _levels: None  # told once of each
         self._raised: set[int] = set()  # at which indices, of the ends of blocks; only tested
@@ -108,9 +108,10 @@ class Invariants:
         """6: members that apply the same block do the same."""
         index = executor.applied_index
         for outcome in outcomes:
-            if isinstance(outcome, Ended) and outcome.why is End.EXPIRED and outcome.session not in self._expired:
-                self._expired.add(outcome.session)
-                self.on_expired(outcome.session)
+            if isinstance(outcome, Ended) and outcome.session not in self.ended:
+                self.ended.add(outcome.session)
+                if outcome.why is End.EXPIRED:
+                    self.on_expired(outcome.session)
             elif isinstance(outcome, Raised) and index not in self._raised:
                 self._raised.add(index)
                 self.levels = outcome.levels
