@@ -1,6 +1,7 @@
 """Mistakes made on purpose, and whether `make search` finds them.
 
 A mistake is a canary (tests/canaries). Each search is a process of its own, where the mistake stays for good.
+`python -m tests.testing.search.mistakes` searches for all of them, which takes about half an hour.
 """
 
 import json
@@ -135,10 +136,12 @@ class Finding:
     problem: str = ""
 
 
-def find(canary: Canary, *where: str, mishaps: int = 1, plan: str = "", seconds: float = 60.0) -> Finding:
-    """Search for this mistake in a process of its own. where: a ground, and workloads. plan: tried first. seconds: of
-    CPU."""
-    asked = json.dumps([canary.name, where, mishaps, plan, seconds])
+def find(
+    canary: Canary, *where: str, mishaps: int = 1, kinds: str = "", plan: str = "", seconds: float = 60.0
+) -> Finding:
+    """Search for this mistake in a process of its own. where: a ground, and workloads. kinds: of mishaps, such as
+    "old,away"; all by default. plan: tried first. seconds: of CPU."""
+    asked = json.dumps([canary.name, where, mishaps, kinds, plan, seconds])
     child = subprocess.run(
         [sys.executable, "-m", "tests.testing.search.mistakes", "--find", asked],
         cwd=SOURCE.parent,
@@ -154,23 +157,23 @@ def by_name(name: str) -> Canary:
     return next(canary for canary in (*CORE, *DIRECTORIES, *CANARIES) if canary.name == name)
 
 
-def _find(name: str, where: list[str], mishaps: int, begin: str, seconds: float) -> Finding:
+def _find(name: str, where: list[str], mishaps: int, kinds: str, begin: str, seconds: float) -> Finding:
     let_in(by_name(name))
     from copycat_trials.search.plan import Plan  # only now: with the mistake in it
-    from copycat_trials.search.search import GROUNDS, explore, run
+    from copycat_trials.search.search import GROUNDS, Choice, explore, run
 
     logging.disable(logging.CRITICAL)
     ground, *workloads = where
-    schedules = 0
+    schedules, choice = 0, Choice(frozenset(kinds.split(",")) - {""})
     if begin and (problem := run(plan := Plan.parse(begin))):
         return Finding(mishaps=len(plan.mishaps), schedules=1, seconds=0, plan=begin, problem=problem)
     for most in range(mishaps + 1):
         for workload in workloads:
             seen: dict[int, int] = {}
             outcome = GROUNDS[ground][0](Plan(ground, workload), 1, None)
-            starts = [Plan(ground, workload, (each,)) for each in outcome.branches] if most else []
+            starts = [Plan(ground, workload, (each,)) for each in choice.of(outcome.branches)] if most else []
             for plan in starts or [Plan(ground, workload)]:
-                part = explore(plan, max(most - 1, 0), seen=seen if most > 1 else None)
+                part = explore(plan, max(most - 1, 0), choice, seen=seen if most > 1 else None)
                 schedules += part.schedules
                 spent = round(time.process_time(), 1)
                 for text, problem in part.findings.values():
@@ -180,5 +183,20 @@ def _find(name: str, where: list[str], mishaps: int, begin: str, seconds: float)
     return Finding(mishaps=None, schedules=schedules, seconds=round(time.process_time(), 1))
 
 
+def _find_all() -> None:
+    """Print a line for each mistake about the core or about directories."""
+    in_core = [each for each in CANARIES if ".raft.core." in each.module and each.simulation == "cluster"]
+    searches = [(each, ("core", "writes", "change", "growth"), "") for each in (*CORE, *in_core)]
+    searches += [(each, ("members", "growth"), "old,empty,away") for each in DIRECTORIES]
+    for canary, where, kinds in searches:
+        found = find(canary, *where, mishaps=2, kinds=kinds, seconds=120)
+        mishaps = "not found" if found.mishaps is None else f"{found.mishaps} mishaps"
+        sys.stdout.write(f"{mishaps:>9} {found.schedules:>6} schedules  {canary.name}\n")
+        sys.stdout.flush()
+
+
 if __name__ == "__main__":
-    sys.stdout.write(json.dumps(asdict(_find(*json.loads(sys.argv[2])))))
+    if sys.argv[1:]:
+        sys.stdout.write(json.dumps(asdict(_find(*json.loads(sys.argv[2])))))
+    else:
+        _find_all()

@@ -8,7 +8,9 @@ import pytest
 from copycat_trials.search import members
 from copycat_trials.search.plan import Mishap, Plan, PlanError
 from copycat_trials.search.search import GROUNDS, Choice, explore, first_mishaps, run, search, shrunk
-from tests.testing.search.mistakes import by_name, find
+from tests.canaries.canary import Canary
+from tests.testing.search.mistakes import CORE as CORE_MISTAKES
+from tests.testing.search.mistakes import DIRECTORIES, by_name, find
 
 CORE = [("core", workload) for workload in GROUNDS["core"][1]]
 FEW = Choice(every=25)
@@ -57,6 +59,11 @@ def test_a_run_is_the_same_again() -> None:
 
 
 # -- what it would find ------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("mistake", [*CORE_MISTAKES, *DIRECTORIES], ids=lambda mistake: mistake.name)
+def test_a_mistake_is_a_change_of_lines_that_are_there(mistake: Canary) -> None:
+    assert mistake.function
 
 
 @pytest.mark.slow
