@@ -51,6 +51,7 @@ from copycat.resource.methods import CommandMethod, OperationMethod, QueryMethod
 from copycat.resource.resource import Resource, Timeout
 from copycat.resource.state import NOW, Audience, Change, ChangeHistory, rows, section
 from copycat.resource.subscription import OnEnd, OnGap, Subscription
+from copycat.util.first_guesses import formerly
 from copycat.util.listeners import Listener
 
 T = TypeVar("T")
@@ -428,6 +429,7 @@ class Steps(Generic[T]):
         return None
 
 
+@formerly("steps", "pages")
 class ChangeWatch(AsyncIterator[list[T]], Generic[T]):
     """Every change, once and in order: a list for each log index. After a step that was cancelled, or failed, the next
     one misses nothing. A change that this handle cannot read is left out, and logged.
@@ -435,9 +437,12 @@ class ChangeWatch(AsyncIterator[list[T]], Generic[T]):
     It begins with the first step, or with `async with`, whose body misses no change from its beginning on.
     """
 
+    steps: Steps[T]
+    pages: "AsyncGenerator[Page, None]"
+
     def __init__(self, feed: Feed, after: int | None, read: Callable[[Change], T]) -> None:
-        self.steps = Steps(after, read)
-        self.pages = follow(feed, after)
+        self._steps = Steps(after, read)
+        self._pages = follow(feed, after)
         self._feed = feed
         self._has_begun = False
         self._is_closed = False
@@ -446,7 +451,7 @@ class ChangeWatch(AsyncIterator[list[T]], Generic[T]):
     async def __aenter__(self) -> Self:
         if not self._has_begun:
             await self._turn_page()
-            self.steps.take()  # there is nothing on the first page
+            self._steps.take()  # there is nothing on the first page
         return self
 
     async def __aexit__(
@@ -460,10 +465,10 @@ class ChangeWatch(AsyncIterator[list[T]], Generic[T]):
         was seen; what the loop was given last counts once it asks for more. It also moves on while nothing changes.
         None: the watch has not begun.
         """
-        return self.steps.version
+        return self._steps.version
 
     async def __anext__(self) -> list[T]:
-        while (step := self.steps.take()) is None:
+        while (step := self._steps.take()) is None:
             await self._turn_page()
         return step
 
@@ -475,13 +480,13 @@ class ChangeWatch(AsyncIterator[list[T]], Generic[T]):
         self._step = asyncio.timeout(None)
         try:
             async with self._step:
-                self.steps.add(await anext(self.pages))
+                self._steps.add(await anext(self._pages))
                 self._has_begun = True
         except (CancelledError, CopycatError, TimeoutError):  # which end a generator: the next step has another
             if self._step.expired():
                 raise StopAsyncIteration from None
-            seen = self.steps.version
-            self.pages = follow(self._feed, (self._feed.version or None) if seen is None else seen)
+            seen = self._steps.version
+            self._pages = follow(self._feed, (self._feed.version or None) if seen is None else seen)
             raise
         finally:
             self._step = None
@@ -491,7 +496,7 @@ class ChangeWatch(AsyncIterator[list[T]], Generic[T]):
         refers any more is closed as well."""
         self._is_closed = True
         if self._step is None:
-            await self.pages.aclose()
+            await self._pages.aclose()
         else:
             self._step.reschedule(asyncio.get_running_loop().time())
 
