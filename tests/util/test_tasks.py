@@ -1,4 +1,4 @@
-"""Several ways at once: the first that works, as soon as it does, and nothing is left of the others."""
+"""Every task has an owner; of several ways that are tried at once, the first that works is taken."""
 
 import asyncio
 from collections import deque
@@ -8,8 +8,83 @@ from typing import Any
 
 import pytest
 
-from copycat.util.tasks import HEAD_START_SECONDS, side_by_side
+from copycat.errors import ClosedError
+from copycat.util.tasks import HEAD_START_SECONDS, TaskOwner, side_by_side
 from tests.raft.client.loops import now, virtual
+
+
+async def test_close_cancels_and_awaits_every_task() -> None:
+    owner = TaskOwner("room")
+    ended: list[str] = []
+
+    async def work(name: str) -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(0)
+            ended.append(name)
+
+    first = owner.start(work("a"), name="a")
+    owner.start(work("b"))
+    await asyncio.sleep(0)
+    assert first.get_name() == "room-a"
+    assert len(owner) == 2
+    await owner.close()
+    await owner.close()
+    assert sorted(ended) == ["a", "b"]
+    assert len(owner) == 0
+    assert owner.is_closed
+
+
+async def test_a_failure_is_logged_and_told(caplog: pytest.LogCaptureFixture) -> None:
+    failures: list[BaseException] = []
+    owner = TaskOwner("room", on_failure=failures.append)
+
+    async def fail() -> None:
+        raise ValueError("boom")
+
+    await asyncio.wait([owner.start(fail(), name="x")])
+    await asyncio.sleep(0)
+    assert [str(each) for each in failures] == ["boom"]
+    assert "task room-x failed: ValueError('boom')" in caplog.text
+
+
+async def test_a_failure_while_closing_is_logged_too(caplog: pytest.LogCaptureFixture) -> None:
+    owner = TaskOwner("room")
+
+    async def fail_late() -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            raise ValueError("late")
+
+    owner.start(fail_late())
+    await asyncio.sleep(0)
+    await owner.close()
+    assert "late" in caplog.text
+
+
+async def test_nothing_starts_after_close() -> None:
+    owner = TaskOwner("room")
+    await owner.close()
+    with pytest.raises(ClosedError, match="room"):
+        owner.start(asyncio.sleep(0))
+
+
+async def test_a_task_may_close_its_own_owner() -> None:
+    owner = TaskOwner("room")
+    task = owner.start(owner.close())
+    async with asyncio.timeout(1):
+        await task
+    assert len(owner) == 0
+
+
+def test_starting_without_a_loop_is_an_error_and_leaves_nothing_unawaited() -> None:
+    with pytest.raises(RuntimeError):
+        TaskOwner("room").start(asyncio.sleep(0))
+
+
+# -- several ways at once ----------------------------------------------------------------------------------------------
 
 Way = Callable[[], Coroutine[Any, Any, str | None]]
 

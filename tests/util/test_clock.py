@@ -1,0 +1,25 @@
+"""The clocks of the system."""
+
+import time
+
+import pytest
+
+from copycat.util.clock import Clock, SystemClock, clock_that_counts_sleep
+
+
+def test_the_system_clock_moves_forward() -> None:
+    clock: Clock = SystemClock()
+    one = (clock.monotonic(), clock.boottime_ms(), clock.wall_ms())
+    two = (clock.monotonic(), clock.boottime_ms(), clock.wall_ms())
+    assert two[0] >= one[0]
+    assert two[1] >= one[1] > 0
+    assert one[2] > 1_600_000_000_000
+
+
+def test_the_time_asleep_counts_by_the_clock_that_each_system_has_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(time, "clock_gettime_ns", lambda clock: clock)
+    for name in ("CLOCK_BOOTTIME", "CLOCK_MONOTONIC"):  # Linux; macOS, where time.monotonic() stands still
+        monkeypatch.setattr(time, name, 77, raising=False)
+        assert clock_that_counts_sleep()() == 77
+        monkeypatch.delattr(time, name)
+    assert clock_that_counts_sleep() is time.monotonic_ns

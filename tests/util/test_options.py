@@ -1,0 +1,36 @@
+"""Builders take the options of what they build."""
+
+import pytest
+
+from copycat.errors import ConfigurationError
+from copycat.util.options import Buildable, Builder
+
+
+class Server(Buildable):
+    def __init__(self, name: str, *, port: int = 1, host: str = "h") -> None:
+        self.facts = (name, port, host)
+
+
+def test_a_builder_sets_options_and_builds_again_and_again() -> None:
+    builder = Server.builder("a").set(port=2).set(host="x", port=3)
+    assert builder.build().facts == ("a", 3, "x")
+    assert builder.build() is not builder.build()
+
+
+def test_an_unknown_option_is_refused_naming_the_known() -> None:
+    with pytest.raises(ConfigurationError, match=r"Server has no option prot; it takes name, port, host"):
+        Server.builder("a").set(prot=1)
+
+
+def test_a_missing_or_doubled_argument_is_a_configuration_error() -> None:
+    with pytest.raises(ConfigurationError, match="missing a required argument: 'name'"):
+        Server.builder().build()
+    with pytest.raises(ConfigurationError, match="multiple values"):
+        Server.builder("a").set(name="b").build()
+
+
+def test_a_factory_that_takes_anything_is_given_anything() -> None:
+    def collect(**options: int) -> dict[str, int]:
+        return options
+
+    assert Builder(collect).set(x=1).build() == {"x": 1}
