@@ -131,10 +131,10 @@ class History:
     facts: Mapping[str, Any] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        turns = Turns()
+        calls = OpenCalls()
         for line, event in enumerate(self.events, 2):
             try:
-                turns.take(event)
+                calls.take(event)
             except HistoryError as error:
                 raise HistoryError(str(error), line=line) from None
 
@@ -256,8 +256,8 @@ def frozen(value: Any) -> Any:
     return repr(value)
 
 
-class Turns:
-    """The turns of a history: what every process is doing. Refuses events that cannot follow on those before."""
+class OpenCalls:
+    """The call that each process of a history has open. Refuses events that cannot follow on those before."""
 
     def __init__(self) -> None:
         self._time = 0

@@ -25,7 +25,7 @@ from copycat.testing.history import (
     Event,
     History,
     HistoryError,
-    Turns,
+    OpenCalls,
     frozen,
     header,
 )
@@ -56,7 +56,7 @@ class Recorder:
         self._clock = clock if clock is not None else SystemClock()
         self._next, self._step = first, step
         self._facts = facts
-        self._turns = Turns()
+        self._open_calls = OpenCalls()
         self._events: list[Event] = []
         self._lock = threading.Lock()  # the order of times is the order of lines
         first_line = header(facts)
@@ -99,7 +99,7 @@ class Recorder:
         with self._lock:
             time = round(self._clock.monotonic() * 1e9)
             event = Event(time=time, key=frozen(key), value=frozen(value), **facts)
-            self._turns.take(event)
+            self._open_calls.take(event)
             if self._file is None:
                 self._events.append(event)
             else:

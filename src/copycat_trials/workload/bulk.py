@@ -38,8 +38,8 @@ class BulkWork(Work):
                 number += 1
                 await asyncio.gather(*(self._load(values, f"{name}/{key}", number, key) for key in range(KEYS)))
 
-    async def _load(self, values: DistributedMap[str, str], key: str, number: int, turn: int) -> None:
-        await asyncio.sleep(turn * 0.001)  # in turns of its own, or it would travel as one piece
+    async def _load(self, values: DistributedMap[str, str], key: str, number: int, place: int) -> None:
+        await asyncio.sleep(place * 0.001)  # in turns of its own, or it would travel as one piece
         try:
             put = partial(values.put, key, f"{number} ".ljust(VALUE_BYTES, "."), timeout=CALL_SECONDS)
             record = partial(self.recorder.caller(self.path).record, "put", key=key, value=number)

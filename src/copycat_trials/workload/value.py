@@ -28,13 +28,13 @@ class ValueWork(Work):
         find_counter = self.each_era(client, COUNTER, DistributedAtomicValue[int])
         await find_value()
         await find_counter()
-        caller, turn = self.recorder.caller(), 0
+        caller, calls = self.recorder.caller(), 0
         seen: str | None = None
 
         async def act() -> None:
-            nonlocal turn, seen
-            turn += 1
-            new, action = f"{name}-{turn}", chooser.choice(("set", "get", "cas", "cas", "count"))
+            nonlocal calls, seen
+            calls += 1
+            new, action = f"{name}-{calls}", chooser.choice(("set", "get", "cas", "cas", "count"))
             if action == "count":
                 await count()
                 return
