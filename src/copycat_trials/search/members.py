@@ -17,7 +17,13 @@ from copycat.errors import CopycatError, InvariantError
 from copycat.io.storage.segment import SEGMENT_HEADER_BYTES
 from copycat.raft.core.member_lists import majority
 from copycat.raft.protocol.members import Change
-from copycat.testing.simulator.cluster import SimulatedCluster, SimulationError, judge_ends_of_sessions, simulate
+from copycat.testing.simulator.cluster import (
+    SimulatedCluster,
+    SimulationError,
+    engine_of,
+    judge_ends_of_sessions,
+    simulate,
+)
 from copycat.testing.simulator.invariants import Invariants
 from copycat.testing.simulator.loop import Trace
 from copycat_trials.search.plan import Mishap, Plan, PlanError, PlanOutcome
@@ -156,10 +162,22 @@ class SteppedClients:
         self.cluster = cluster
         self.acknowledged = 0
         self.holders: list[str] = []
+        self.cluster_id = b""  # as the first client found it
 
     async def open(self, name: str) -> CopycatClient:
-        """Open a client, which must hear of the end of its session only when that has ended."""
+        """Open a client, which must hear of the end of its session only when that has ended.
+
+        A new client cannot know that a first member with an empty directory is not the cluster. It stays with that
+        member, and is started again, as docs/topics/durability.md says.
+        """
         client = await self.cluster.client(name, session_timeout=SESSION_SECONDS)
+        engine = engine_of(client)
+        found = b"" if engine is None else engine.connector.cluster_id
+        self.cluster_id = self.cluster_id or found
+        if found != self.cluster_id:
+            self.cluster.crash(name)
+            await asyncio.sleep(MEETING_SECONDS)
+            return await self.open(f"{name}-again")
         judge_ends_of_sessions(self.cluster, name)
         return client
 
