@@ -71,6 +71,19 @@ async def test_what_is_larger_than_the_limit_leaves_all_others_and_nothing_of_it
     assert expiring(replicas.replicas[0]) == 0
 
 
+async def test_a_cache_tells_its_keys_and_how_long_they_live(replicas: Replicas) -> None:
+    pages = await (await connect(replicas)).create("pages", DistributedCache[str, int])
+    await pages.put("ab", 1, ttl=60)
+    await pages.put("ac", 2)
+    await pages.put("b", 3, ttl=1)
+    assert [key async for key in pages.keys("a")] == ["ab", "ac"]
+
+    replicas.advance(1.5)
+
+    assert [await pages.ttl(key) for key in ("ab", "ac", "b")] == [58.5, None, 0]
+    assert [key async for key in pages.keys(None)] == ["ab", "ac"]
+
+
 async def test_an_entry_goes_after_its_time_unless_it_is_renewed(
     pages: DistributedCache[str, int], replicas: Replicas
 ) -> None:
