@@ -88,7 +88,7 @@ OWN_WAYS = {
     **dict.fromkeys(("Copycat.create", "Copycat.get"), "handle"),
     "DistributedLeaderElection.on_election": "work",
     "DistributedQueue.run": "employ",
-    **dict.fromkeys(("DistributedLock.guard", "DistributedLeaderElection.guard"), "at once"),
+    **dict.fromkeys(("DistributedLock.guard", "DistributedLocks.guard", "DistributedLeaderElection.guard"), "at once"),
     **dict.fromkeys(("DistributedCounter.wait_for", "DistributedAtomicValue.wait_for"), "wait"),
 }
 
