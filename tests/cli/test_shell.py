@@ -17,7 +17,7 @@ from copycat import coordination
 from copycat import open as open_copycat
 from copycat.atomic import DistributedAtomicValue, DistributedCounter
 from copycat.cli.main import main
-from copycat.cli.stale import how_old
+from copycat.cli.shell import how_old
 from copycat.collections import DistributedMap, DistributedSet
 from copycat.coordination import DistributedLock, DistributedQueue, DistributedSemaphore, DistributedTopic
 from copycat.etcd.store import EtcdStore

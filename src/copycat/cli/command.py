@@ -303,6 +303,15 @@ RESOURCES = Setting(
 CLUSTER = (SERVERS, RESOURCES, TLS)
 
 
+def resources_of(names: Sequence[str]) -> list[Any]:
+    """The classes that `--resources` names. Modules are looked for in the working directory, too."""
+    from copycat.resource.loading import load_resources  # here, because few commands need resources
+
+    if names and os.getcwd() not in sys.path:
+        sys.path.insert(0, os.getcwd())
+    return [resource for name in names for resource in load_resources(name)]
+
+
 FORCE = switch("force", "replace an existing file")
 
 

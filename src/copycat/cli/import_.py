@@ -16,12 +16,12 @@ from copycat.cli.command import (
     SettingError,
     Subcommand,
     quiet,
+    resources_of,
     switch,
     tell,
     timeout,
 )
 from copycat.cli.files import readable
-from copycat.cli.own_classes import resources_of
 from copycat.cli.servers import named, reached
 from copycat.client import CopycatClient
 from copycat.errors import CopycatError, StorageError

@@ -5,15 +5,15 @@ from argparse import Namespace
 from collections.abc import Mapping
 from dataclasses import asdict
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from struct import error as StructError  # noqa: N812  # a class
 from typing import Any
 
 import msgspec
 
-from copycat.cli.command import Argument, SettingError, Subcommand
+from copycat.cli.command import Argument, Setting, SettingError, Subcommand, resources_of
 from copycat.cli.files import readable
-from copycat.cli.machines import SETTINGS, machines_of_options
 from copycat.cli.text import table
 from copycat.errors import ConfigurationError, ProtocolError, UnknownResourceError
 from copycat.io.serializer import Serializer
@@ -24,8 +24,9 @@ from copycat.io.storage.storage import LOCK_FILE, ReadOnlyDisk, explain, holder_
 from copycat.kinds.kind import KINDS
 from copycat.kinds.notation import plainly, show_value
 from copycat.raft.machine.access import OWN
-from copycat.raft.machine.executor import LogExecutor
-from copycat.raft.machine.host import MachineHost
+from copycat.raft.machine.executor import LogExecutor, Machines
+from copycat.raft.machine.host import MachineHost, ReplicaContext
+from copycat.raft.machine.single import SingleMachine
 from copycat.raft.offline.answers import answers
 from copycat.raft.offline.replay import configuration_of, oldest_state, records_of, replay
 from copycat.raft.protocol.entries import (
@@ -42,9 +43,28 @@ from copycat.raft.protocol.entries import (
     unpack_types,
 )
 from copycat.raft.protocol.members import Configuration
+from copycat.raft.protocol.operations import ValueCodec
 from copycat.raft.protocol.state_machine import StateMachine
+from copycat.raft.server.machines import MakeMachines
 from copycat.resource.operations import CATALOG
 from copycat.resource.state import rows
+from copycat.shipped import machines_for
+
+MACHINE_SETTINGS = (
+    Setting(
+        name="resources",
+        metavar="MODULE:CLASS",
+        is_list=True,
+        default=(),
+        help="a resource or state machine of your own that the servers allow; may be repeated",
+    ),
+    Setting(
+        name="machine",
+        metavar="MODULE:CLASS",
+        help="the one state machine of servers that serve no resources (RaftServer)",
+    ),
+)
+"""Of every command that computes a state from files."""
 
 EPILOG = """\
 example: copycat inspect data/a
@@ -70,7 +90,7 @@ OF_A_MEMBER = (LOCK_FILE, *FILE_NAMES)
 
 @Subcommand(
     summary="show and verify a data directory or a backup",
-    settings=SETTINGS,
+    settings=MACHINE_SETTINGS,
     epilog=EPILOG,
     arguments=(
         Argument("path", metavar="DIR|FILE", help="a member's data directory, or a snapshot or backup"),
@@ -104,6 +124,22 @@ def inspect(options: Namespace) -> int:
             seen = as_dict(found, configuration, index) | {"path": options.path}
             print(json.dumps(seen) if options.json else describe(seen))
         return 1 if found.damages else 0
+
+
+def machines_of_options(options: Namespace) -> MakeMachines:
+    """Return the machines that the servers ran. Raises SettingError and ConfigurationError."""
+    if options.machine is None:
+        return machines_for(resources_of(options.resources))
+    if options.resources:
+        raise SettingError("give either --resources or --machine: servers have one state machine, or resources")
+    kind = resources_of([options.machine])[0]
+    if not isinstance(kind, type) or not issubclass(kind, StateMachine):
+        raise ConfigurationError(f"--machine {options.machine}: {kind!r} is not a StateMachine class")
+    return partial(_single, kind)
+
+
+def _single(kind: type[StateMachine], context: ReplicaContext, codec: ValueCodec) -> Machines:
+    return SingleMachine(kind(), context, codec)
 
 
 def find(disk: ReadOnlyDisk, where: str) -> Inspection:

@@ -6,9 +6,7 @@ from typing import Any
 
 from copycat.cli.command import FORCE, JSON, Argument, Setting, Subcommand, switch, tell
 from copycat.cli.files import beside, writable
-from copycat.cli.inspect import find
-from copycat.cli.machines import SETTINGS as MACHINE_SETTINGS
-from copycat.cli.machines import machines_of_options
+from copycat.cli.inspect import MACHINE_SETTINGS, find, machines_of_options
 from copycat.errors import ConfigurationError, StorageError
 from copycat.io.serializer import Serializer
 from copycat.io.storage.disk import OsDisk

@@ -7,14 +7,19 @@ import sys
 from argparse import Namespace
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import astuple
 from pathlib import Path
 
-from copycat.cli.answers import Rehearsal
-from copycat.cli.command import FAILED, JSON, Argument, Setting, SettingError, Subcommand
+from copycat.cli.command import FAILED, JSON, Argument, Setting, SettingError, Subcommand, resources_of
 from copycat.cli.files import readable
-from copycat.cli.machines import SETTINGS, machines_of_options
-from copycat.errors import ConfigurationError
-from copycat.raft.offline.answers import ReplayedCommand
+from copycat.cli.inspect import MACHINE_SETTINGS, find, machines_of_options
+from copycat.errors import ConfigurationError, CopycatError
+from copycat.io.serializer import Serializer
+from copycat.io.storage.storage import ReadOnlyDisk
+from copycat.raft.offline.answers import ReplayedCommand, answers, digests_of_states
+from copycat.raft.offline.replay import oldest_state
+from copycat.raft.server.machines import MakeMachines
+from copycat.shipped import machines_for
 
 EPILOG = """\
 example: copycat replay data/a --resources acme.bank:Bank
@@ -31,7 +36,7 @@ where; 2 wrong usage.
 """
 
 OWN_SETTINGS = (
-    *(each for each in SETTINGS if each.name == "resources"),
+    *(each for each in MACHINE_SETTINGS if each.name == "resources"),
     Setting(
         name="old", metavar="FOLDER", help="a folder with the modules of the earlier release, to compare their answers"
     ),
@@ -54,6 +59,24 @@ def replay(options: Namespace) -> int:
     options.machine = None
     with readable(options.path) as options.path:
         return _replay(options)
+
+
+class Rehearsal:
+    """A log that is applied with the classes of one release. Iterate over its `answers` first; then it has `states`."""
+
+    def __init__(self, path: str, machines: MakeMachines) -> None:
+        self._disk = ReadOnlyDisk()
+        self._found = find(self._disk, path)
+        self._executor = oldest_state(self._found, machines, Serializer())
+        self.first_index = self._executor.applied_index + 1
+        self.last_index = self._found.last_index
+        self.states: dict[str, str] = {}
+
+    @property
+    def answers(self) -> Iterator[ReplayedCommand]:
+        """Yield the answer to every command, in order. Raises what halts a member."""
+        yield from answers(self._disk, self._found, self._executor)
+        self.states = digests_of_states(self._executor)
 
 
 def _replay(options: Namespace) -> int:
@@ -120,11 +143,14 @@ def _read(line: str) -> object:
 
 @contextmanager
 def _earlier(options: Namespace) -> Iterator[Iterator[str]]:
-    """The lines of `copycat.cli.answers` in the folder of the earlier release."""
+    """The lines of `_print_answers` in the folder of the earlier release.
+
+    It runs in a process of its own, because both releases have modules of the same names.
+    """
     folder = Path(options.old)
     if not folder.is_dir():
         raise SettingError(f"--old {options.old}: there is no such folder")
-    command = [sys.executable, "-m", "copycat.cli.answers", os.path.abspath(options.path), *options.resources]
+    command = [sys.executable, "-m", __name__, os.path.abspath(options.path), *options.resources]
     path = os.pathsep.join(filter(None, [str(folder.resolve()), os.environ.get("PYTHONPATH")]))
     with subprocess.Popen(
         command, cwd=folder, env={**os.environ, "PYTHONPATH": path}, stdout=subprocess.PIPE, text=True
@@ -133,3 +159,18 @@ def _earlier(options: Namespace) -> Iterator[Iterator[str]]:
             yield iter(process.stdout or ())
         finally:
             process.kill()
+
+
+def _print_answers(path: str, *resources: str) -> None:
+    """Print a line of JSON with the answer to each command, and one for the state in the end."""
+    try:
+        rehearsal = Rehearsal(path, machines_for(resources_of(resources)))
+        for answer in rehearsal.answers:
+            print(json.dumps(astuple(answer)))
+        print(json.dumps({"states": rehearsal.states}))
+    except CopycatError as error:
+        print(json.dumps({"error": str(error)}))
+
+
+if __name__ == "__main__":
+    _print_answers(*sys.argv[1:])

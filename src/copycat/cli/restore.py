@@ -10,8 +10,7 @@ from pathlib import Path
 
 from copycat.cli.command import JSON, Argument, Setting, SettingError, Subcommand, switch, tell
 from copycat.cli.files import readable
-from copycat.cli.machines import SETTINGS as MACHINE_SETTINGS
-from copycat.cli.machines import machines_of_options
+from copycat.cli.inspect import MACHINE_SETTINGS, machines_of_options
 from copycat.io.serializer import Serializer
 from copycat.io.storage.storage import ReadOnlyDisk, Storage
 from copycat.io.transport.local import LocalTransport

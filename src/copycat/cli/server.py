@@ -1,7 +1,7 @@
 """`copycat server`: one member of a cluster, as a process of its own.
 
 It has a directory for itself (`MemberService`), or holds one for programs that share it (`SharedService`). What
-`--renew` and `--awake` do follows after them.
+`--stay`, `--renew` and `--awake` do follows after them.
 """
 
 import asyncio
@@ -33,12 +33,12 @@ from copycat.cli.command import (
     log_to_stderr,
     one_of,
     positive_integer,
+    resources_of,
     status_of,
     switch,
     whole_number_of,
 )
 from copycat.cli.etcd import ETCD_SETTINGS, EtcdPort, why_etcd_open
-from copycat.cli.own_classes import resources_of
 from copycat.cli.service import Service
 from copycat.errors import (
     NOT_ALLOWED,
@@ -67,6 +67,7 @@ from copycat.raft.inquiry import Answers, ask_all, has_answered
 from copycat.raft.protocol.members import ALONE, NO_ADDRESS, Member, parse_members
 from copycat.raft.server.disk import HALTED_STATUS, end_process
 from copycat.raft.server.driver import Driver, Observer
+from copycat.raft.server.incoming import listen_to_refuse
 from copycat.raft.server.memory import usual_limit
 from copycat.raft.server.options import CHECK_SECONDS_MAX, MEMORY_LIMIT_MAX, MemberOptions, listen_address
 from copycat.raft.server.server import RaftServer
@@ -265,11 +266,7 @@ def _serve(options: Namespace, tell: Callable[[CopycatError], None]) -> int:
             raise
         tell(error)
         if options.stay:
-            from copycat.cli.halted import HaltedService  # only here, as all that answers HTTP
-
-            transport, address = transport_of(options), service.address
-            halted = HaltedService(str(error), options.stay, http=options.http, transport=transport, address=address)
-            asyncio.run(halted.run())
+            asyncio.run(HaltedService(options, str(error), service.address).run())
         return HALTED_STATUS
     return 0
 
@@ -405,6 +402,38 @@ class SharedService(Service):
 
     async def end(self) -> None:
         await self._copycat.close()
+        await self._transport.close()
+        if self._http is not None:
+            await self._http.stop()
+
+
+class HaltedService(Service):
+    """What is left of a server whose member was removed or has halted: it lives, is not ready, and says `why`, over
+    HTTP and to clients. address: where the member listened.
+
+    Whatever starts containers starts them again at once when they end, and shows little more than that they do. So this
+    stays for a while, without the directory. Then it ends, and the server may start in earnest: an operator may have
+    repaired what was wrong, for example removed the member whose volume was lost.
+    """
+
+    def __init__(self, options: Namespace, why: str, address: Address | None) -> None:
+        super().__init__(until_eof=False)
+        self._options, self._why, self._address = options, why, address
+        self._transport = transport_of(options)
+        self._http: HttpServer | None = None
+
+    async def begin(self) -> None:
+        if self._options.http is not None:
+            from copycat.web.application import HaltedApplication
+            from copycat.web.serving import HttpServer
+
+            self._http = HttpServer(HaltedApplication(self._why), self._options.http)
+            self._http.start()
+        if self._address is not None:
+            await listen_to_refuse(self._transport, self._address, self._why)
+        asyncio.get_running_loop().call_later(self._options.stay, self._stop)
+
+    async def end(self) -> None:
         await self._transport.close()
         if self._http is not None:
             await self._http.stop()

@@ -10,7 +10,8 @@ import asyncio
 import sys
 from argparse import Namespace
 from collections.abc import Callable, Coroutine, Iterable
-from typing import Any, Final, NamedTuple, TypeVar
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypeVar
 
 from copycat.cli.command import (
     CLUSTER,
@@ -44,6 +45,10 @@ from copycat.resource.guard import Guard
 from copycat.resource.operations import GET, LIST, PAGE_MAX, RIGHTS, SOME_SESSIONS, Entry
 from copycat.resource.resource import Resource
 from copycat.transaction import is_line
+
+if TYPE_CHECKING:
+    from copycat.raft.client.stale import StaleClient
+    from copycat.raft.protocol.status import StaleAnswer
 
 T = TypeVar("T")
 
@@ -201,6 +206,42 @@ class Shell(CopycatClient):
         return names
 
 
+class StaleShell(Shell):
+    """Reads without a session. command: the one that reads, which tells on stderr what it has found."""
+
+    _session: "StaleClient"
+
+    def __init__(self, members: Any, *, command: str, **named: Any) -> None:
+        from copycat.raft.client.stale import StaleClient  # here, because other commands need not wait for it
+
+        self._session_class = StaleClient
+        super().__init__(members, **named)
+        self._teller = command
+
+    async def open(self) -> Self:
+        """Find a member, and tell how old its state may be. Raises as `StaleClient.open`."""
+        await super().open()
+        told = f"read from {self._session.source} alone: {how_old(self._session.seen)}"
+        print(f"copycat {self._teller}: {told}", file=sys.stderr)
+        return self
+
+
+def how_old(seen: "StaleAnswer") -> str:
+    """Say what may be missing, for a person."""
+    if seen.age_ms is not None:
+        return f"changes of the last {_in_words(seen.age_ms)} may be missing"
+    written = datetime.fromtimestamp(seen.written_ms // 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
+    has = f"only its newest snapshot, of {written}" if seen.index else "nothing, for it has no snapshot"
+    return f"it has met no leader since it started, and shows {has}; on its host, copycat inspect DIR --at end has more"
+
+
+def _in_words(milliseconds: int) -> str:
+    seconds = milliseconds // 1000 + 1
+    if seconds < 120:
+        return f"{seconds} s"
+    return f"{seconds // 60} min" if seconds < 7200 else f"{seconds // 3600} h"
+
+
 def run_in_session(options: Namespace, do: Callable[[Shell, Namespace], Coroutine[Any, Any, T]]) -> T:
     """Return the result of `do`. Raises SettingError without members; and what the session and `do` raise."""
 
@@ -208,8 +249,6 @@ def run_in_session(options: Namespace, do: Callable[[Shell, Namespace], Coroutin
         async with reached(options) as (members, way):
             way |= {"timeout": options.timeout, "serializer": ShownSerializer()}
             if getattr(options, STALE.name, False):
-                from copycat.cli.stale import StaleShell  # here, for others need not wait for it
-
                 shell: Shell = StaleShell(members, command=options.command.name, **way)
             else:
                 shell = Shell(members, **way)

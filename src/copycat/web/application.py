@@ -62,6 +62,22 @@ class MemberApplication:
             await refuse(send, error)
 
 
+class HaltedApplication:
+    """Answers health checks for a member that does not run. why: it was removed, or has halted."""
+
+    def __init__(self, why: str) -> None:
+        self._why = why
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Answer one request."""
+        if scope["type"] != "http":
+            return
+        if scope["path"] == "/livez":
+            await answer(send, "live: a restart would not help\n", headers=FRESH)
+        else:
+            await refuse(send, HttpError(503, f"not ready: {self._why}"))
+
+
 class WatchedServer:
     """A server, which may be opened later. What it is asked raises HttpError for a no, which says why.
 
