@@ -16,15 +16,17 @@ from copycat.cli.command import (
     SettingError,
     TextFormatter,
     add_flags,
+    number_in,
     one_of,
     positive_duration,
     positive_integer,
     positive_number,
     resolve,
-    whole_number_of,
     with_flags,
 )
+from copycat.cli.main import NAMES, load
 from copycat.errors import InvariantError, NoLeaderError
+from copycat.util.options import Range
 
 SETTINGS = (
     Setting(name="election-timeout", help="", parse=positive_integer, default=500),
@@ -243,13 +245,50 @@ def test_numbers_are_above_zero_and_finite(text: str) -> None:
         positive_integer(text)
 
 
-def test_a_whole_number_is_in_its_range_and_in_its_unit() -> None:
-    mebibytes = whole_number_of("MiB", most=64)
-    assert (mebibytes("0"), mebibytes("64")) == (0, 64)
+@pytest.mark.parametrize(
+    ("unit", "read"),
+    [
+        ("MiB", {"0": 0, "4096": 4096, "2GiB": 2048, "1.5 GiB": 1536, "512KiB": 0.5, "1MB": 10**6 / 2**20}),
+        ("bytes", {"7": 7, "2KiB": 2048, "2KB": 2000}),
+        ("ms", {"500": 500, "500ms": 500, "0.5s": 500, "1.1s": 1100}),
+        ("seconds", {"90": 90, "10m": 600, "1h": 3600, "50ms": 0.05}),
+        ("microseconds", {"500": 500, "0.5ms": 500}),
+        ("revisions", {"12": 12}),
+    ],
+)
+def test_a_number_is_in_its_range_and_in_its_unit_unless_it_names_another(unit: str, read: dict[str, float]) -> None:
+    number = number_in(Range(0, 4096, unit))
+    assert {text: number(text) for text in read} == read
 
-    for text in ("-1", "65", "1.5", "64M", "", "²"):
-        with pytest.raises(ValueError, match="is not a whole number of MiB from 0 to 64"):
-            mebibytes(text)
+    for text in ("-1", "4097", "1.5", "64M", "", "²", "nan", "-1s", "1TiB", "1d", "s", "1" * 400 + "s"):
+        with pytest.raises(ValueError, match=f"is not a whole number of {unit} from 0 to 4096"):
+            number(text)
+
+
+def test_every_setting_of_a_time_or_a_size_takes_a_unit() -> None:
+    examples = {"SECONDS": "2m", "S": "2m", "TIME": "2m", "MS": "2s", "US": "2ms", "MIB": "2GiB"}
+    meant = {"2m": 120, "2s": 2000, "2ms": 2000, "2GiB": 2048}
+    settings = [each for name in NAMES for each in load(name).settings if each.metavar in examples]
+
+    assert len(settings) > 25
+    for setting in settings:
+        text = examples[setting.metavar or ""]
+        assert setting.parse(text) == meant[text], setting.name
+
+
+@pytest.mark.parametrize("command", ["backup", "import", "repair"])
+def test_a_switch_that_destroys_is_told_when_it_comes_from_the_environment(
+    command: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    daring = [each for each in load(command).settings if each.is_daring]
+    assert daring
+    for setting in daring:
+        variable = setting.variable("COPYCAT_")
+        resolved(f"--{setting.name}", environment={variable: "yes"}, settings=(setting,))
+        resolved(environment={variable: "no"}, settings=(setting,))
+        assert capsys.readouterr().err == ""
+        assert getattr(resolved(environment={variable: "yes"}, settings=(setting,)), setting.attribute)
+        assert f"{variable} in the environment means --{setting.name}" in capsys.readouterr().err
 
 
 def test_a_timeout_is_in_seconds_or_names_its_unit() -> None:

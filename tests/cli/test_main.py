@@ -93,7 +93,7 @@ def test_a_command_that_is_given_nothing_shows_an_example_and_what_is_missing(
     ("arguments", "expected"),
     [
         (["dance"], "there is no command 'dance'; copycat --help lists them"),
-        (["del", "users"], "there is no command 'del': did you mean delete?"),
+        (["del", "users"], "there is no command 'del': did you mean remove?"),
         (["ls"], "there is no command 'ls': did you mean resources?"),
         (["--tls", "a.pem", "status"], "--tls follows the command: copycat status --tls ..."),
         (["server"], "id is missing: give --id, or COPYCAT_ID"),
@@ -102,7 +102,7 @@ def test_a_command_that_is_given_nothing_shows_an_example_and_what_is_missing(
         (["server", "--id", "a", "--members", "a=h:1", "--data", "d", "--memory"], "either --data DIR, or --memory"),
         (
             ["server", "--id", "a", "--members", "a=h:1", "--heartbeat", "fast"],
-            "--heartbeat: 'fast' is not an integer above 0",
+            "--heartbeat: 'fast' is not a whole number of ms from 1 on, or a time such as 2s",
         ),
         (
             ["server", "--id", "a", "--members", "a=h:1", "--memory", "--free-space-min", str(128 << 20)],
@@ -122,7 +122,7 @@ def test_a_command_that_is_given_nothing_shows_an_example_and_what_is_missing(
         (["inspect", "data/a", "--records", "--at", "end"], "give either --records or --at"),
         (["put", "users", "ann", "1", "2"], "copycat put: error: unrecognized arguments: 2"),
         (["lock", "invoices", "./nightly.sh"], "copycat lock: error: unrecognized arguments: ./nightly.sh"),
-        (["demo", "--seconds", "-1"], "--seconds: '-1' is not a number above 0"),
+        (["demo", "--seconds", "-1"], "--seconds: '-1' is no time"),
         (["demo", "--data", "."], "is not empty: name an empty directory"),
         (["simulate", "--seed", "first"], "--seed: 'first' is not an integer"),
         (["bench", "--rounds", "0"], "--rounds: '0' is not an integer above 0"),

@@ -126,7 +126,7 @@ async def test_keys_are_of_the_type_of_those_that_are_there(cc: Copycat, run: Ru
     for path in ("by text", "by number"):
         assert await run("get", path, "7") == (0, "1\n", "")
         assert (await run("put", path, "8", "2"))[0] == 0
-        assert (await run("delete", path, "7"))[1] == "7: removed, it was 1\n"
+        assert (await run("remove", path, "7"))[1] == "7: removed, it was 1\n"
     assert [await each.contains_key(key) for each, key in ((by_text, "8"), (by_number, 8))] == [True, True]
 
 
@@ -146,13 +146,13 @@ async def test_other_resources_answer_in_their_own_way(cc: Copycat, run: Run) ->
     assert await run("put", "mail", "another") == (0, "another: put\n", "")
     assert await run("get", "tags", "us") == (0, "us\n", "")
     assert await run("delete", "tags", "us") == (0, "us: removed\n", "")
-    assert await run("delete", "limit") == (0, "removed, it was 6\n", "")
+    assert await run("remove", "limit") == (0, "removed, it was 6\n", "")
     assert (await run("get", "tags", "us"))[0] == 1
     assert await (await cc.get("mail", DistributedQueue[str])).size() == 2
 
 
 async def test_reading_and_deleting_create_nothing(cc: Copycat, run: Run) -> None:
-    for arguments in (("get", "users"), ("get", "users", "ann"), ("delete", "users", "ann"), ("put", "limit", "5")):
+    for arguments in (("get", "users"), ("get", "users", "ann"), ("remove", "users", "ann"), ("put", "limit", "5")):
         status, out, error = await run(*arguments)
         assert (status, out) == (1, "")
         assert "there is no resource at" in error
@@ -169,10 +169,10 @@ async def test_what_cannot_be_done_says_what_can(cc: Copycat, run: Run) -> None:
 
     for arguments, told in {
         ("get", "users", "ann"): "'users' has no key ann",
-        ("delete", "users", "ann"): "'users' has no key ann",
-        ("delete", "users"): "copycat delete users KEY",
-        ("delete", "invoices"): "is a lock, of which nothing can be removed so",
-        ("delete", "limit"): "'limit' has no value",
+        ("remove", "users", "ann"): "'users' has no key ann",
+        ("remove", "users"): "copycat remove users KEY",
+        ("remove", "invoices"): "is a lock, of which nothing can be removed so",
+        ("remove", "limit"): "'limit' has no value",
         ("get", "limit"): "'limit' has no value",
         ("get", "limit", "ann"): "is a value, which has no keys: copycat get limit",
         ("get", "invoices"): "copycat locks",
@@ -180,7 +180,7 @@ async def test_what_cannot_be_done_says_what_can(cc: Copycat, run: Run) -> None:
         ("get", "etcd"): "with etcd's HTTP calls",  # which etcdctl does not speak
         ("put", "users", "41"): "copycat put users KEY VALUE",
         ("put", "limit", "ann", "41"): "copycat put limit VALUE",
-        ("put", "users", "ann", "null"): "copycat delete",
+        ("put", "users", "ann", "null"): "copycat remove",
         ("put", "users", "ann", '{"$uuid": "?"}'): "'$uuid' is followed by what it cannot be",
         ("watch", "limit"): "a map or a topic can be watched",
     }.items():
@@ -195,8 +195,8 @@ async def test_a_write_may_rest_on_a_lock(cc: Copycat, run: Run) -> None:
         guard = ("--guard", f"invoices:{held.token}")
         assert (await run("put", "users", "ann", "41", *guard))[0] == 0
         assert (await run("put", "users", "bob", "42", *guard))[0] == 0
-        assert (await run("delete", "users", "bob", *guard))[0] == 0
-    for arguments in (("put", "users", "ann", "43"), ("delete", "users", "ann")):
+        assert (await run("remove", "users", "bob", *guard))[0] == 0
+    for arguments in (("put", "users", "ann", "43"), ("remove", "users", "ann")):
         status, _, error = await run(*arguments, *guard)
         assert status == 1
         assert f"not applied, because lock 'invoices' (token {held.token}) is held no longer" in error

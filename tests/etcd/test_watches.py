@@ -180,8 +180,8 @@ def test_who_hangs_up_leaves_nothing_behind() -> None:
     async def scenario(etcd: Caller) -> None:
         async with etcd.stream(WATCH, create(), create(B, watch_id=1, range_end=Z)) as stream:
             assert [(await stream.result())["created"] for _ in range(2)] == [True, True]
-            assert etcd.app.service._calls is not None
-            feed = etcd.app.service._calls._feed
+            assert etcd.app._service._calls is not None
+            feed = etcd.app._service._calls._feed
             assert len(feed._ranges) == len(feed._by_key) == 1
         assert not feed._ranges
         assert not feed._by_key

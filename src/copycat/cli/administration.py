@@ -3,7 +3,7 @@ session.
 """
 
 import asyncio
-from argparse import Namespace
+from argparse import ArgumentTypeError, Namespace
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import asdict
 from datetime import datetime
@@ -21,6 +21,7 @@ from copycat.raft.protocol.members import Member
 from copycat.raft.protocol.rights import OF_PATH, OF_USER, Act, in_words, names_of, place_of, quotas_in_words, team_of
 from copycat.raft.protocol.status import AccessRequest
 from copycat.util.address import Address
+from copycat.util.options import SIZES, amount_of
 
 T = TypeVar("T")
 
@@ -273,6 +274,15 @@ JSON: user, path and the numbers; without set and remove a list with user, path,
 
 {STATUSES}"""
 
+
+def _size(text: str) -> int:
+    """Raises ArgumentTypeError, whose message argparse shows."""
+    try:
+        return int(text) if (size := amount_of(text, SIZES)) is None else size
+    except ValueError:
+        raise ArgumentTypeError(f"{text!r} is no number of bytes, and no size such as 64MiB") from None
+
+
 HEADINGS = ("entries", "bytes", "sessions", "commands/s")
 
 
@@ -285,7 +295,7 @@ HEADINGS = ("entries", "bytes", "sessions", "commands/s")
         Argument("--user", metavar="NAME", help="the name in the certificate"),
         Argument("--path", metavar="PATH", help="there, and below it"),
         Argument("--entries", type=int, metavar="N", help="of all resources at the path"),
-        Argument("--bytes", type=int, metavar="N", help="likewise"),
+        Argument("--bytes", type=_size, metavar="N", help="likewise; or a size such as 64MiB"),
         Argument("--sessions", type=int, metavar="N", help="of the user"),
         Argument("--commands", type=int, metavar="N", help="a second, of the user or at the path"),
         JSON,

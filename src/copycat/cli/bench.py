@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from copycat.cli.bench_client import MAP, BenchJob, spawn_client
-from copycat.cli.command import JSON, TLS, Setting, SettingError, Subcommand, positive_integer, positive_number
+from copycat.cli.command import JSON, TLS, Setting, SettingError, Subcommand, positive_duration, positive_integer
 from copycat.cli.measuring import machine, measure, medians
 from copycat.cli.text import figure, markdown_table
 from copycat.client import CopycatClient
@@ -28,7 +28,7 @@ SETTINGS = (
         default=3,
         help="how many rounds the medians are taken from (3)",
     ),
-    Setting(name="seconds", metavar="S", parse=positive_number, default=3.0, help="length of each measurement (3)"),
+    Setting(name="seconds", metavar="S", parse=positive_duration, default=3.0, help="length of each measurement (3)"),
     Setting(name="clients", metavar="N", parse=positive_integer, help="client processes when pipelined (1 and 4)"),
     Setting(
         name="in-flight",

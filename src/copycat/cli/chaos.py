@@ -12,8 +12,8 @@ from copycat.cli.command import (
     Subcommand,
     integer,
     one_of,
+    positive_duration,
     positive_integer,
-    positive_number,
     tell,
 )
 from copycat.cli.demo import make_directory
@@ -26,7 +26,7 @@ from copycat_trials.chaos.run import run as run_chaos
 MEMBERS_MAX = 9
 
 SETTINGS = (
-    Setting(name="seconds", metavar="S", parse=positive_number, default=60.0, help="how long faults last (60)"),
+    Setting(name="seconds", metavar="S", parse=positive_duration, default=60.0, help="how long faults last (60)"),
     Setting(
         name="faults",
         metavar="LIST",

@@ -15,6 +15,7 @@ from argparse import ArgumentParser, Namespace
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
+from math import ceil, inf, nan
 from pathlib import Path
 from typing import Any, Final, TextIO
 
@@ -31,6 +32,7 @@ from copycat.errors import (
     SessionExpiredError,
     TransportError,
 )
+from copycat.util.options import SIZES, TIMES, Range, amount_of
 
 # -- settings ----------------------------------------------------------------------------------------------------------
 
@@ -46,8 +48,6 @@ ENCODINGS = (  # by how a file begins; that of UTF-32 begins like that of UTF-16
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
 
-SECONDS = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86_400}
-
 _YES = {"1", "true", "yes", "on"}
 _NO = {"0", "false", "no", "off", ""}
 
@@ -61,6 +61,7 @@ class Setting(Struct, frozen=True, kw_only=True):
 
     is_switch: a flag without a value, True when given. is_list: may be repeated, and holds several parted by commas.
     In a file, a list stands for its parts with commas between them.
+    is_daring: a switch that lets a command destroy something. It is told when it comes from the environment.
     unless: a switch with which a required one may be missing; it stands before this one.
     """
 
@@ -72,6 +73,7 @@ class Setting(Struct, frozen=True, kw_only=True):
     is_switch: bool = False
     is_list: bool = False
     is_required: bool = False
+    is_daring: bool = False
     unless: str = ""
 
     @property
@@ -95,9 +97,9 @@ class Setting(Struct, frozen=True, kw_only=True):
             raise SettingError(f"{source}: {error}") from error
 
 
-def switch(name: str, help: str) -> Setting:
+def switch(name: str, help: str, *, is_daring: bool = False) -> Setting:
     """Make a setting that is off, unless its flag is given."""
-    return Setting(name=name, is_switch=True, default=False, help=help)
+    return Setting(name=name, is_switch=True, default=False, help=help, is_daring=is_daring)
 
 
 def add_flags(parser: ArgumentParser, settings: Sequence[Setting]) -> None:
@@ -139,6 +141,8 @@ def resolve(
                 f"{setting.name} under [{command}] in a file named with --config"
             )
         setattr(given, setting.attribute, setting.default if found is None else setting.read(*found))
+        if setting.is_daring and getattr(given, setting.attribute) and found is not None and found[1] == variable:
+            print(f"copycat {command}: {variable} in the environment means --{setting.name}", file=sys.stderr)
 
 
 def with_flags(text: str, settings: Sequence[Setting]) -> str:
@@ -237,11 +241,11 @@ def positive_number(text: str) -> float:
 
 
 def duration(text: str) -> float:
-    """Seconds, or what follows the number: 30, 90s, 15m, 6h, 1d."""
-    found = re.fullmatch(r"(\d+(?:\.\d+)?)([smhd]?)", text, re.ASCII)
-    if found is None:
+    """Seconds, or what follows the number: 30, 500ms, 90s, 15m, 6h, 1d."""
+    microseconds = amount_of(f"{text}s" if text[-1:].isdigit() else text, TIMES)
+    if microseconds is None:
         raise ValueError(f"{text!r} is no time: write seconds, or 90s, 15m, 6h, 1d")
-    return float(found[1]) * SECONDS[found[2]]
+    return microseconds / TIMES["s"]
 
 
 def positive_duration(text: str) -> float:
@@ -261,13 +265,34 @@ def positive_integer(text: str) -> int:
     return int(text)
 
 
-def whole_number_of(unit: str, *, least: int = 0, most: int) -> Callable[[str], int]:
-    """Reads integers in this range. Its message names the unit, for those who gave another."""
+UNITS: Final = {
+    "bytes": (SIZES, "B", "a size such as 64MiB"),
+    "MiB": (SIZES, "MiB", "a size such as 2GiB"),
+    "microseconds": (TIMES, "us", "a time such as 0.5ms"),
+    "ms": (TIMES, "ms", "a time such as 2s"),
+    "seconds": (TIMES, "s", "a time such as 10m"),
+}
+"""By what a bare number counts: the units that may be named instead, which of them it is, and an example."""
 
-    def read(text: str) -> int:
-        if not (text.isascii() and text.isdigit() and least <= int(text) <= most):
-            raise ValueError(f"{text!r} is not a whole number of {unit} from {least} to {most}")
-        return int(text)
+
+def number_in(within: Range) -> Callable[[str], float]:
+    """Reads whole numbers in this range, and sizes or times that name their unit, which may come to a fraction.
+
+    Its message names the unit, for those who gave another.
+    """
+    units, own, example = UNITS.get(within.unit, ({}, "", ""))
+    span = f"from {ceil(within.least)} " + (f"to {int(within.most)}" if within.most < inf else "on")
+    words = " ".join(filter(None, ["a whole number", within.unit and f"of {within.unit}", span]))
+
+    def read(text: str) -> float:
+        number = nan
+        if text.isascii() and text.isdigit():
+            number = int(text)
+        elif (amount := amount_of(text, units)) is not None:
+            number = amount / units[own] if amount % units[own] else amount // units[own]
+        if not within.has(number):
+            raise ValueError(f"{text!r} is not {words}" + (f", or {example} within that" if example else ""))
+        return number
 
     return read
 
@@ -280,14 +305,15 @@ def integer(text: str) -> int:
         raise ValueError(f"{text!r} is not an integer") from None
 
 
-def _given(text: str) -> str | None:
-    return text or None  # a variable that is set to nothing names nothing
+def named_or_none(text: str) -> str | None:
+    """A name; None for a variable that is set to nothing."""
+    return text or None
 
 
 TLS = Setting(
     name="tls",
     metavar="FILE",
-    parse=_given,
+    parse=named_or_none,
     help="use TLS, with a file from `copycat certificates`, or a directory with tls.crt, tls.key and ca.crt",
 )
 SOME_MEMBERS = Setting(name="members", metavar="LIST", help="some or all members: host:port,... or id=host:port,...")
@@ -312,7 +338,7 @@ def resources_of(names: Sequence[str]) -> list[Any]:
     return [resource for name in names for resource in load_resources(name)]
 
 
-FORCE = switch("force", "replace an existing file")
+FORCE = switch("force", "replace an existing file", is_daring=True)
 
 
 def timeout(default: float, help: str) -> Setting:

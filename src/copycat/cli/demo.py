@@ -14,7 +14,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from copycat.cli.command import Argument, Setting, SettingError, Subcommand, positive_number
+from copycat.cli.command import Argument, Setting, SettingError, Subcommand, positive_duration
 from copycat.cli.text import figure, table
 from copycat.cli.writers import ClientJob, Pace, Row, Tally, Writer, open_jobs, open_writers, read_back
 from copycat.client import CopycatClient
@@ -28,7 +28,7 @@ SETTINGS = (
     Setting(
         name="seconds",
         metavar="SECONDS",
-        parse=positive_number,
+        parse=positive_duration,
         default=5.0,
         help="how long to write before the first server is killed (5)",
     ),

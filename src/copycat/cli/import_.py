@@ -31,7 +31,7 @@ SETTINGS = (
     SERVERS,
     TLS,
     switch("merge", "overwrite existing entries, and keep the others"),
-    switch("replace", "empty these resources first"),
+    switch("replace", "empty these resources first", is_daring=True),
     Setting(
         name="resources",
         metavar="MODULE:CLASS",

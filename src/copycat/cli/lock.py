@@ -19,8 +19,8 @@ from copycat.cli.command import (
     SettingError,
     Subcommand,
     duration,
+    positive_duration,
     positive_integer,
-    positive_number,
     quiet,
 )
 from copycat.cli.servers import named, reached
@@ -62,14 +62,14 @@ SETTINGS = (
     Setting(
         name="session-timeout",
         metavar="SECONDS",
-        parse=positive_number,
+        parse=positive_duration,
         default=30.0,
         help="how long without contact to the cluster until another process may get the lock (30)",
     ),
     Setting(
         name="kill-after",
         metavar="SECONDS",
-        parse=positive_number,
+        parse=positive_duration,
         default=10.0,
         help="seconds from SIGTERM to SIGKILL when the program has to stop (10)",
     ),
@@ -90,7 +90,7 @@ example: copycat lock invoices --members 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1
 
 Waits for the lock, and creates it if there is nothing at NAME. Then runs the program, with the token of the lock in
 COPYCAT_TOKEN. Signals are passed on to the program. Once the lock is lost, writes of the program with `copycat put` and
-`copycat delete` are refused. Without contact to the cluster, the program and every process that it started are stopped
+`copycat remove` are refused. Without contact to the cluster, the program and every process that it started are stopped
 before another process can get the lock. NAME can also be an election, or a read-write lock, which is held to write.
 
 exit status: 0 the program succeeded; else that of the program, or 128 plus the number of the signal that ended it; 124

@@ -31,7 +31,7 @@ NAMES = {
     "member": "member",
     "get": "shell",
     "put": "shell",
-    "delete": "shell",
+    "remove": "shell",
     "watch": "shell",
     "resources": "shell",
     "locks": "locks",
@@ -54,13 +54,22 @@ NAMES = {
     "chaos": "chaos",
     "completion": "completion",
     "bench-client": "bench_client",
+    "delete": "shell",
 }
 """Every command, in the order of the help, with the module that has a function of its name."""
 
-HIDDEN = ("bench-client",)
-"""What only other commands start."""
+HIDDEN = ("bench-client", "delete")
+"""What only other commands start, and the former name of `remove`."""
 
-ELSEWHERE = {"ls": "resources", "list": "resources", "set": "put", "rm": "delete", "members": "member", "run": "lock"}
+ELSEWHERE = {
+    "ls": "resources",
+    "list": "resources",
+    "set": "put",
+    "rm": "remove",
+    "del": "remove",
+    "members": "member",
+    "run": "lock",
+}
 """What people type who know other tools."""
 
 EPILOG = """\

@@ -18,7 +18,7 @@ from copycat.raft.offline.repair import survey, write_backup
 SETTINGS = (
     Setting(name="to", metavar="FILE", help="the backup to write, which must not exist; - is stdout", is_required=True),
     FORCE,
-    switch("accept-loss", "write the backup even if acknowledged data is lost, or may be"),
+    switch("accept-loss", "write the backup even if acknowledged data is lost, or may be", is_daring=True),
     *MACHINE_SETTINGS,
 )
 

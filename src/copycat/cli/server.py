@@ -20,8 +20,6 @@ from msgspec.structs import replace
 from copycat.cli.command import (
     FAILED,
     RESOURCES,
-    SOME_MEMBERS,
-    TLS,
     WRONG_USAGE,
     Argument,
     JsonFormatter,
@@ -31,12 +29,12 @@ from copycat.cli.command import (
     TextFormatter,
     duration,
     log_to_stderr,
+    named_or_none,
+    number_in,
     one_of,
-    positive_integer,
     resources_of,
     status_of,
     switch,
-    whole_number_of,
 )
 from copycat.cli.etcd import ETCD_SETTINGS, EtcdPort, why_etcd_open
 from copycat.cli.service import Service
@@ -69,7 +67,7 @@ from copycat.raft.server.disk import HALTED_STATUS, end_process
 from copycat.raft.server.driver import Driver, Observer
 from copycat.raft.server.incoming import listen_to_refuse
 from copycat.raft.server.memory import usual_limit
-from copycat.raft.server.options import CHECK_SECONDS_MAX, MEMORY_LIMIT_MAX, MemberOptions, listen_address
+from copycat.raft.server.options import MemberOptions, listen_address
 from copycat.raft.server.server import RaftServer
 from copycat.resource.loading import machines_of
 from copycat.shared.copycat import SharedCopycat
@@ -81,6 +79,7 @@ from copycat.util.large_pages import use_large_pages
 from copycat.util.lazy_import import spare_collector
 from copycat.util.loop_thread import new_event_loop
 from copycat.util.open_files import open_as_many_as_allowed
+from copycat.util.options import Range
 from copycat.util.place import directory_of
 
 if TYPE_CHECKING:
@@ -90,29 +89,43 @@ _log = logging.getLogger(__name__)
 
 AWAKE_MAX_US = 10_000
 
-UNITS: Final = {"MIB": ("MiB", MEBIBYTE), "MS": ("ms", 1), "SECONDS": ("s", 1)}
+MEBIBYTES_MAX: Final = 64 << 20
+"""More than any machine has; and 64 MiB in bytes, so that no limit is set aside by a number in the wrong unit."""
+
+RANGES: Final = {
+    **MemberOptions.RANGES,
+    "snapshot_log_size": Range(1024, SNAPSHOT_LOG_SIZE_MAX, "bytes"),
+    "free_space_min": Range(0, FREE_SPACE_MIN_MAX, "bytes"),
+    **dict.fromkeys(("election_timeout_ms", "heartbeat_ms"), Range(1, unit="ms")),  # their class checks them together
+}
+METAVARS: Final = {"MiB": "MIB", "ms": "MS", "seconds": "SECONDS", "": "N"}
 
 
-def option(kind: Any, name: str, *, usual: str = "", **given: Any) -> Setting:
-    """Make the setting for an option of a class: with its default, and with what the docstring says of it, up to the
-    first full stop.
+def option(kind: Any, name: str, *, flag: str = "", usual: str = "", **given: Any) -> Setting:
+    """Make the setting for an option of a class: with its default, its range, and what the docstring says of it, up to
+    the first full stop. Sizes are in MiB here.
 
-    usual: what holds without the flag, where that is no number. given: as of Setting.
+    flag: its name here, if that is another. usual: what holds without the flag, where that is no number. given: as of
+    Setting.
     """
-    default = None if usual else signature(kind).parameters[name].default
-    found = re.search(rf"\b{name}: (.+?)\.(?:\s|$)", kind.__doc__ or "", re.DOTALL)
+    declared = signature(kind).parameters[name]
+    default = None if usual or declared.default is declared.empty else declared.default
+    found = re.search(rf"(?:\n *|\. ){name}: (.+?)\.(?:\s|$)", kind.__doc__ or "", re.DOTALL)
     text = " ".join(found[1].split()) if found else ""  # there is none with python -OO
     text = re.sub(r"`(\w+)`", lambda other: f"--{other[1].replace('_', '-')}", text)
-    name = name.removesuffix("_ms").replace("_", "-")
+    flag = flag or name.removesuffix("_ms").replace("_", "-")
     if isinstance(default, bool):
-        return switch(name, text)
-    if default is not None:
-        unit, size = UNITS[given["metavar"]]
-        default //= size
-        usual = f"{default} {unit}"
+        return switch(flag, text)
+    if (within := RANGES.get(name)) is not None:
+        if within.unit == "bytes":
+            within = Range(within.least / MEBIBYTE, min(within.most / MEBIBYTE, MEBIBYTES_MAX), "MiB")
+            default = default and default // MEBIBYTE
+        if default is not None:
+            usual = f"{default:g} {within.unit.replace('seconds', 's')}"
+        given |= {"parse": number_in(within), "metavar": METAVARS[within.unit]}
     if usual:
         text = re.sub(r"(?=;)|$", f" ({usual})", text, count=1)
-    return Setting(name=name, help=text, default=default, **given)
+    return Setting(name=flag, help=text, default=default, **given)
 
 
 SETTINGS = (
@@ -120,8 +133,8 @@ SETTINGS = (
         "shared",
         "share --data with programs of this host that open it with shared=True; --id and --members may be missing",
     ),
-    Setting(name="id", help="this member's id, one of those in --members", is_required=True, unless="shared"),
-    replace(SOME_MEMBERS, help="every member: a=host:port,b=host:port,...", is_required=True, unless="shared"),
+    option(MemberOptions, "member", flag="id", is_required=True, unless="shared"),
+    option(MemberOptions, "members", metavar="LIST", is_required=True, unless="shared"),
     Setting(
         name="data", metavar="DIR", parse=directory_of, help="the data directory of this member; created if missing"
     ),
@@ -137,39 +150,26 @@ SETTINGS = (
         RESOURCES,
         help="a resource or state machine of your own; may be repeated; every member needs the same ones",
     ),
-    option(RaftConfig, "election_timeout_ms", metavar="MS", parse=positive_integer),
-    option(RaftConfig, "heartbeat_ms", metavar="MS", parse=positive_integer, usual="a fifth of the election timeout"),
+    option(RaftConfig, "election_timeout_ms"),
+    option(RaftConfig, "heartbeat_ms", usual="a fifth of the election timeout"),
     Setting(
         name="awake",
         metavar="US",
-        parse=whole_number_of("microseconds", most=AWAKE_MAX_US),
+        parse=number_in(Range(0, AWAKE_MAX_US, "microseconds")),
         default=0,
         help="microseconds that the server looks for the next command before it sleeps (0), while commands come one "
         f"after another; up to {AWAKE_MAX_US}; with spare processors, 500 shortens answers",
     ),
-    TLS,
+    option(MemberOptions, "tls", metavar="FILE", parse=named_or_none),
     option(MemberOptions, "tls_optional"),
     option(TcpTransport, "insecure"),
     *ETCD_SETTINGS,
-    option(
-        Storage,
-        "snapshot_log_size",
-        metavar="MIB",
-        parse=whole_number_of("MiB", least=1, most=SNAPSHOT_LOG_SIZE_MAX // MEBIBYTE),
-    ),
-    option(Storage, "free_space_min", metavar="MIB", parse=whole_number_of("MiB", most=FREE_SPACE_MIN_MAX // MEBIBYTE)),
-    option(
-        MemberOptions,
-        "memory_limit",
-        metavar="MIB",
-        parse=whole_number_of("MiB", most=MEMORY_LIMIT_MAX // MEBIBYTE),
-        usual="four fifths of the machine or container",
-    ),
-    option(
-        MemberOptions, "check_interval", metavar="SECONDS", parse=whole_number_of("seconds", most=CHECK_SECONDS_MAX)
-    ),
-    option(MemberOptions, "level_max", metavar="N", parse=positive_integer),
-    option(MemberOptions, "level_after", metavar="SECONDS", parse=whole_number_of("seconds", most=86_400 * 365)),
+    option(Storage, "snapshot_log_size"),
+    option(Storage, "free_space_min"),
+    option(MemberOptions, "memory_limit", usual="default: four fifths of the machine or container"),
+    option(MemberOptions, "check_interval"),
+    option(MemberOptions, "level_max"),
+    option(MemberOptions, "level_after"),
     Setting(
         name="http",
         metavar="HOST:PORT",
@@ -408,8 +408,8 @@ class SharedService(Service):
 
 
 class HaltedService(Service):
-    """What is left of a server whose member was removed or has halted: it lives, is not ready, and says `why`, over
-    HTTP and to clients. address: where the member listened.
+    """The rest of a server whose member was removed or has halted: it lives, is not ready, and says `why`, over HTTP
+    and to clients. address: where the member listened.
 
     Whatever starts containers starts them again at once when they end, and shows little more than that they do. So this
     stays for a while, without the directory. Then it ends, and the server may start in earnest: an operator may have
@@ -472,8 +472,8 @@ def storage_of(options: Namespace) -> Storage:
     if options.memory == (options.data is not None):
         raise SettingError("say where data is kept: either --data DIR, or --memory to lose it with the process")
     kept = {
-        "snapshot_log_size": options.snapshot_log_size * MEBIBYTE,
-        "free_space_min": options.free_space_min * MEBIBYTE,
+        "snapshot_log_size": round(options.snapshot_log_size * MEBIBYTE),
+        "free_space_min": round(options.free_space_min * MEBIBYTE),
     }
     return Storage(level=StorageLevel.MEMORY, **kept) if options.memory else Storage(options.data, **kept)
 
@@ -500,10 +500,10 @@ def server_of(options: Namespace, storage: Storage | None = None, **more: Any) -
         check_interval=options.check_interval,
         level_max=options.level_max,
         level_after=options.level_after,
-        memory_limit=usual_limit() if options.memory_limit is None else options.memory_limit * MEBIBYTE,
+        memory_limit=usual_limit() if options.memory_limit is None else round(options.memory_limit * MEBIBYTE),
         config=RaftConfig(
-            election_timeout_ms=options.election_timeout,
-            heartbeat_ms=options.heartbeat or 0,
+            election_timeout_ms=round(options.election_timeout),
+            heartbeat_ms=round(options.heartbeat or 0),
         ),
         observer=Wakefulness(options.awake, SystemClock()) if options.awake else None,
         **more,
@@ -632,7 +632,7 @@ class Wakefulness(Observer):
     only while commands lately came in time for it, and gives way to every program that wants the processor.
     """
 
-    def __init__(self, microseconds: int, clock: Clock) -> None:
+    def __init__(self, microseconds: float, clock: Clock) -> None:
         self._patience = microseconds / 1e6
         self._clock = clock
         self._awake_until = 0.0  # or would be; 0 while a turn is under way

@@ -1,4 +1,4 @@
-"""The commands that read and write resources: `get`, `put`, `delete`, `watch` and `resources`.
+"""The commands that read and write resources: `get`, `put`, `remove`, `watch` and `resources`.
 
 They write keys and values as an export does, in a notation that stands for the exact bytes in the cluster. So they can
 read and write values of types that only users' programs know, too.
@@ -12,6 +12,8 @@ from argparse import Namespace
 from collections.abc import Callable, Coroutine, Iterable
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypeVar
+
+from msgspec.structs import replace
 
 from copycat.cli.command import (
     CLUSTER,
@@ -97,7 +99,7 @@ class ShownSerializer(Serializer):
     def encode_value(self, value: object) -> bytes:
         """The bytes for which `value` stands. Raises: DecodeError, SerializationError, TooLargeError."""
         if value is None:
-            raise SerializationError("null means absent, and is no value: to remove what is there, copycat delete")
+            raise SerializationError("null means absent, and is no value: to remove what is there, copycat remove")
         data = read_value(value)
         if len(data) > self.max_size:
             raise TooLargeError(
@@ -364,14 +366,14 @@ async def _put(shell: Shell, options: Namespace) -> None:
     tell(options, line, facts)
 
 
-# -- delete ------------------------------------------------------------------------------------------------------------
+# -- remove ------------------------------------------------------------------------------------------------------------
 
 
-DELETE_EPILOG = f"""\
-example: copycat delete users ann --members 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003
+REMOVE_EPILOG = f"""\
+example: copycat remove users ann --members 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003
 
 KEY is text, or JSON if the keys of the map are not text. A value has no key. The map, set or value itself remains, even
-if it is empty.
+if it is empty. `copycat delete` is another name of this command.
 
 JSON: key and previous.
 
@@ -381,20 +383,23 @@ JSON: key and previous.
 @Subcommand(
     summary="remove a key from a map, or another value",
     settings=(*SETTINGS, GUARD),
-    epilog=DELETE_EPILOG,
+    epilog=REMOVE_EPILOG,
     arguments=(
         Argument("path", metavar="MAP", help="the path of a map, a set or a value"),
         Argument("key", metavar="KEY", nargs="?", help="which key, or member of a set"),
         JSON_LINES,
     ),
 )
-def delete(options: Namespace) -> int:
+def remove(options: Namespace) -> int:
     """Remove it, and say what it was."""
-    run_in_session(options, _delete)
+    run_in_session(options, _remove)
     return 0
 
 
-async def _delete(shell: Shell, options: Namespace) -> None:
+delete = replace(remove, name="delete", summary="")
+
+
+async def _remove(shell: Shell, options: Namespace) -> None:
     (kind, handle), guard = await shell.at(options.path), await shell.guard(options.guard)
     text, facts = await kind.delete(handle, Asked(path=options.path, key=options.key, guard=guard))
     tell(options, text, facts)

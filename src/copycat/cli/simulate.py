@@ -26,8 +26,8 @@ from copycat.cli.command import (
     Subcommand,
     integer,
     one_of,
+    positive_duration,
     positive_integer,
-    positive_number,
 )
 from copycat.cli.files import beside, readable, writable
 from copycat.cli.text import figure, table
@@ -42,10 +42,10 @@ from copycat_trials.seeds.shrink import TRIES, shrink
 SETTINGS = (
     Setting(name="seeds", metavar="N", parse=positive_integer, help="how many seeds (1 with --seed, else 100)"),
     Setting(
-        name="seed", metavar="S", parse=integer, help="the first seed (0); alone: that one, with all there is to tell"
+        name="seed", metavar="N", parse=integer, help="the first seed (0); alone: that one, with all there is to tell"
     ),
     Setting(
-        name="seconds", metavar="S", parse=positive_number, default=SECONDS, help="simulated seconds of faults (60)"
+        name="seconds", metavar="S", parse=positive_duration, default=SECONDS, help="simulated seconds of faults (60)"
     ),
     Setting(
         name="schedule",

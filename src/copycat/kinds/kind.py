@@ -360,7 +360,7 @@ class ResourceKind:
         """The key that was named. Raises ResourceTypeError if there is none."""
         if asked.key is None:
             raise ResourceTypeError(
-                f"{asked.path!r} is a {self.name}: name what to remove, copycat delete {asked.path} KEY"
+                f"{asked.path!r} is a {self.name}: name what to remove, copycat remove {asked.path} KEY"
             )
         return asked.key
 

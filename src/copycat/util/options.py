@@ -13,11 +13,13 @@ With an object of them at hand, it is `Server(**vars(options))`.
 """
 
 import inspect
-from collections.abc import Callable, Iterator
+import re
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, fields
 from inspect import cleandoc
-from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
+from math import inf
+from typing import Any, ClassVar, Concatenate, Final, Generic, NamedTuple, ParamSpec, TypeVar
 
 from copycat.errors import ConfigurationError
 
@@ -35,6 +37,48 @@ class NotGiven:
         return "..."
 
 
+SIZES: Final = {
+    "B": 1,
+    **{f"{letter}iB": 1024**power for power, letter in enumerate("KMGT", 1)},
+    **{f"{letter}B": 1000**power for power, letter in enumerate("KMGT", 1)},
+}
+"""In bytes."""
+
+TIMES: Final = {"us": 1, "ms": 1000, "s": 10**6, "m": 60 * 10**6, "h": 3600 * 10**6, "d": 86_400 * 10**6}
+"""In microseconds."""
+
+
+def amount_of(text: str, units: Mapping[str, int]) -> int | None:
+    """Read a number that names one of these units, such as 1.5GiB or 500ms; None for any other text."""
+    found = re.fullmatch(r"(\d{1,20}(?:\.\d+)?) ?([A-Za-z]+)", text, re.ASCII)
+    return round(float(found[1]) * units[found[2]]) if found and found[2] in units else None
+
+
+class Range(NamedTuple):
+    """The numbers that an option takes, in Python and as a flag. unit: what they count. zero: what 0 means, if it is
+    taken whatever the least is."""
+
+    least: float
+    most: float = inf
+    unit: str = ""
+    zero: str = ""
+
+    def has(self, number: float) -> bool:
+        """Whether the option takes this number."""
+        return (self.least <= number <= self.most and number < inf) or (number == 0 and bool(self.zero))
+
+    def require(self, name: str, number: float) -> None:
+        """Raise ConfigurationError, unless the option of this name takes the number."""
+        if self.has(number):
+            return
+        if self.most < inf:
+            words = f"{self.least} to {self.most} {self.unit}"
+        else:
+            words = f"{self.least} or more" if self.least else f"a number of {self.unit}"
+        zero = f", or 0: {self.zero}" if self.zero else ""
+        raise ConfigurationError(f"{name} is {number!r}; it must be {words}{zero}", option=name)
+
+
 @dataclass(frozen=True)
 class Options:
     """The base of these classes.
@@ -42,8 +86,16 @@ class Options:
     Making one raises ConfigurationError for values that cannot be, or contradict one another.
     """
 
+    RANGES: ClassVar[Mapping[str, Range]] = {}
+
     def __post_init__(self) -> None:
         """Check them, and give them their usual form."""
+
+    def expect_ranges(self) -> None:
+        """Raise ConfigurationError for an option that is given, and not within its range."""
+        for name, within in self.RANGES.items():
+            if (number := getattr(self, name)) is not None:
+                within.require(name, number)
 
     def expect(self, name: str, kind: Any, words: str) -> None:
         """Raise ConfigurationError if this option is given and not of this kind, which people know by these words."""

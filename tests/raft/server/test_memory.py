@@ -292,6 +292,19 @@ def test_without_a_limit_or_where_the_system_does_not_tell_nobody_looks(caplog: 
         MemberOptions("a", "a=h:1", memory_limit=-1)
 
 
+def test_a_limit_may_name_its_unit_and_one_in_the_wrong_unit_is_told(caplog: pytest.LogCaptureFixture) -> None:
+    def limit_of(given: int | str) -> int:
+        return MemberOptions("a", "a=h:1", memory_limit=given).watch(SimulatedMemory()).limit_bytes
+
+    assert [*map(limit_of, ("512MiB", "1.5GiB", "2GB", 1 << 30, 0))] == [512 << 20, 3 << 29, 2 * 10**9, 1 << 30, 0]
+    assert not caplog.messages
+    assert limit_of(512) == 512
+    assert 'every write will be refused: for mebibytes write memory_limit="512MiB"' in caplog.text
+    for wrong in ("512", "512M", "-1GiB", "much"):
+        with pytest.raises(ConfigurationError, match="memory_limit= is a number of bytes, or a size such as '512MiB'"):
+            limit_of(wrong)
+
+
 def test_the_usual_limit_is_four_fifths_of_the_least_that_the_machine_or_a_control_group_has(tmp_path: Path) -> None:
     def write(name: str, text: str) -> None:
         file = tmp_path / name

@@ -1,9 +1,10 @@
 """Everything that can be said of a member: each option, its default, and what it may be."""
 
-from collections.abc import Iterable
+import logging
+from collections.abc import Iterable, Mapping
 from dataclasses import KW_ONLY, dataclass
-from math import inf
 from random import Random
+from typing import ClassVar
 
 from copycat.errors import ConfigurationError
 from copycat.io.storage.storage import Storage
@@ -13,14 +14,14 @@ from copycat.raft.core.config import RaftConfig
 from copycat.raft.protocol.members import Member, parse_members
 from copycat.raft.server.memory import Memory, MemoryWatch
 from copycat.util.address import Address
-from copycat.util.options import Options
+from copycat.util.options import SIZES, Options, Range, amount_of
+
+_log = logging.getLogger(__name__)
 
 MEBIBYTE = 1 << 20
-MEMORY_LIMIT_MAX = 64 << 40
-"""More than any machine has; and as 64 MiB, when a person gives bytes, so that a limit is not set aside by mistake."""
+MEMORY_LIMIT_LEAST = 16 * MEBIBYTE  # less than Python itself takes: a smaller number was meant in another unit
 CHECK_SECONDS = 600
 LEVEL_AFTER_SECONDS = 600.0  # after an upgrade, to see whether to go back
-CHECK_SECONDS_MIN, CHECK_SECONDS_MAX = 0.05, 366 * 86400
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,14 +60,15 @@ class ServerLimits:
 class MemberOptions(Options):
     """Options of a member.
 
-    member: this member's id, or the Member itself.
-    members: every member of the cluster, this one included: text, strings or Members (see `parse_members`).
+    member: this member's id, one of those in `members`. It may be the Member itself.
+    members: every member, this one included, such as a=h1:5001,b=h2:5001. It may be a list of strings or Members (see
+        `parse_members`).
     storage: where data is kept; None keeps it in memory, where it dies with the process. With StorageLevel.MEMORY the
         member is a new one at each start.
     listen: where to listen, if not at this member's address in `members`. None: there if that is an IP address or
         localhost, else at all addresses.
-    tls: who this member is, and whom it trusts: the PEM file that `copycat certificates` made for it, a directory with
-        tls.crt, tls.key and ca.crt, or an ssl.SSLContext. None: no TLS, and then only this host is listened to.
+    tls: use TLS, with the PEM file that `copycat certificates` made for this member, or a directory with tls.crt,
+        tls.key and ca.crt. It may be an ssl.SSLContext. None: no TLS, and then only this host is listened to.
     tls_optional: with `tls`: also accept connections without TLS, while a cluster moves to it.
     transport: instead of TCP, and of `tls`.
     config: times of consensus. limits: what is taken from clients.
@@ -80,8 +82,9 @@ class MemberOptions(Options):
         (protocol §7.3).
     level_after: seconds for which all members must have run without a change before this one, as the leader, raises
         levels; until then you can go back to the release before. 0: at once.
-    memory_limit: memory that this process may use; above, a leader accepts only commands that remove data; 0: no limit.
-        In bytes, and what your program takes itself counts.
+    memory_limit: memory that this process may use, such as 512MiB, with a bare number in MiB for the flag and in bytes
+        for Python; above, a leader accepts only commands that remove data; 0: no limit. What your program takes itself
+        counts.
     random: the only source of randomness; None for the operating system's.
     """
 
@@ -100,39 +103,29 @@ class MemberOptions(Options):
     check_interval: float = CHECK_SECONDS
     level_max: int | None = None
     level_after: float = LEVEL_AFTER_SECONDS
-    memory_limit: int = 0
+    memory_limit: int | str = 0
     random: Random | None = None
+
+    RANGES: ClassVar[Mapping[str, Range]] = {
+        "check_interval": Range(0.05, 366 * 86400, "seconds", zero="never"),
+        "level_after": Range(0, unit="seconds", zero="at once"),
+        "level_max": Range(1),
+        "memory_limit": Range(0, unit="bytes", zero="no limit"),
+    }
 
     def __post_init__(self) -> None:
         super().__post_init__()
         self.expect("members", Iterable, "text, as 'a=h1:5001,b=h2:5001', or a list")
         self.expect("listen", str | Address, "an address, as '0.0.0.0:5001'")
-        self.expect("memory_limit", int | float, "a number of bytes")
+        if isinstance(self.memory_limit, str) and (size := amount_of(self.memory_limit, SIZES)) is not None:
+            self.settle("memory_limit", size)
+        self.expect("memory_limit", int | float, "a number of bytes, or a size such as '512MiB'")
+        self.expect("check_interval", int | float, "a number of seconds")
         self.expect("level_max", int, "a level, as 10")
         self.expect("level_after", int | float, "a number of seconds")
         self.read("members", parse_members)
         self.settle("member", self.own)
-        if not (self.check_interval == 0 or CHECK_SECONDS_MIN <= self.check_interval <= CHECK_SECONDS_MAX):
-            raise ConfigurationError(
-                f"check_interval is {self.check_interval!r}; it must be {CHECK_SECONDS_MIN} to {CHECK_SECONDS_MAX} "
-                "seconds, or 0: never",
-                option="check_interval",
-            )
-        if not 0 <= self.level_after < inf:
-            raise ConfigurationError(
-                f"level_after is {self.level_after!r}; it must be a number of seconds, or 0: at once",
-                option="level_after",
-            )
-        if self.level_max is not None and self.level_max < 1:
-            raise ConfigurationError(
-                f"level_max is {self.level_max!r}; it must be 1 or more, or None: as far as all members can go",
-                option="level_max",
-            )
-        if not 0 <= self.memory_limit < inf:
-            raise ConfigurationError(
-                f"memory_limit is {self.memory_limit!r}; it must be a number of bytes, or 0: no limit",
-                option="memory_limit",
-            )
+        self.expect_ranges()
         if self.transport is not None and (self.tls is not None or self.tls_optional):
             raise ConfigurationError("transport= and tls= do not go together: give TcpTransport(tls=...)", option="tls")
 
@@ -156,7 +149,15 @@ class MemberOptions(Options):
 
     def watch(self, memory: Memory) -> MemoryWatch:
         """A watch that keeps what this member takes within its limit."""
-        return MemoryWatch(self.memory_limit, self.own.id, memory)
+        limit = int(self.memory_limit)
+        if 0 < limit < MEMORY_LIMIT_LEAST:
+            _log.warning(
+                "memory_limit is %d bytes, less than any process takes, so every write will be refused: for mebibytes "
+                'write memory_limit="%dMiB"',
+                limit,
+                limit,
+            )
+        return MemoryWatch(limit, self.own.id, memory)
 
     @property
     def numbers(self) -> dict[str, int]:
