@@ -23,7 +23,7 @@ from copycat.util.place import DataDirectory, Servers, directory_of
 
 celery = pytest.importorskip("celery")
 channels = pytest.importorskip("copycat.channels")
-django_settings = pytest.importorskip("copycat.django.settings")
+django_settings = pytest.importorskip("copycat.django.apps")
 limits = pytest.importorskip("limits")
 pytest.importorskip("copycat.celery")
 pytest.importorskip("copycat.limits")

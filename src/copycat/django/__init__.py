@@ -11,8 +11,8 @@ import copycat  # noqa: F401  # first: see there what happens if a file of this 
 
 import django
 
+from copycat.django.apps import LockedCommand
 from copycat.django.cache import Cache
-from copycat.django.commands import LockedCommand
 from copycat.django.sessions import SessionStore
 from copycat.plugins import check_framework
 

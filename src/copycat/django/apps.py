@@ -1,18 +1,24 @@
-"""Checks of the settings, for `manage.py check`, and so for every start."""
+"""The application of Django: where its settings say that the data is, checks of these, and commands of which one runs
+at a time."""
 
 import os
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar, Final
 
 from django.apps import AppConfig
 from django.conf import settings
 from django.core import checks
+from django.core.management.base import BaseCommand, OutputWrapper
 
-from copycat.django.settings import BACKEND, cache_location, shared_location
-from copycat.errors import ConfigurationError
-from copycat.plugins import Location
+from copycat.blocking import DistributedLock
+from copycat.errors import ConfigurationError, LockTimeoutError
+from copycat.plugins import PATIENCE_SECONDS, Location
+
+SETTING: Final = "COPYCAT"
+BACKEND: Final = "copycat.django.Cache"
 
 
 class CopycatConfig(AppConfig):
@@ -25,6 +31,35 @@ class CopycatConfig(AppConfig):
     def ready(self) -> None:
         """Have Django check the settings."""
         checks.register(check_locations, checks.Tags.caches)
+
+
+# -- settings ----------------------------------------------------------------------------------------------------------
+
+
+def shared_location(*, is_for_requests: bool = False) -> Location:
+    """Return the location for all that is no cache: `COPYCAT`, or else the first cache that is one of Copycat's.
+
+    is_for_requests: whether its calls have the patience of a web request.
+    """
+    where = getattr(settings, SETTING, None)
+    if where is not None:
+        patience = getattr(settings, f"{SETTING}_SOCKET_TIMEOUT", PATIENCE_SECONDS) if is_for_requests else None
+        return Location(where, getattr(settings, f"{SETTING}_OPEN", None), setting=SETTING, patience=patience)
+    for alias, cache in settings.CACHES.items():
+        if cache.get("BACKEND") == BACKEND:
+            return cache_location(alias, cache, is_for_requests=is_for_requests)
+    raise ConfigurationError(f'{SETTING} is not set: write {SETTING} = BASE_DIR / "data", or have a cache there')
+
+
+def cache_location(alias: str, cache: dict[str, Any], *, is_for_requests: bool = True) -> Location:
+    """Return the location of an entry of `CACHES`. Raises ConfigurationError."""
+    options = cache.get("OPTIONS") or {}
+    patience = options.get("SOCKET_TIMEOUT", PATIENCE_SECONDS) if is_for_requests else None
+    setting = f'CACHES["{alias}"]["LOCATION"]'
+    return Location(cache.get("LOCATION", ""), options.get("OPEN"), setting=setting, patience=patience)
+
+
+# -- checks, for `manage.py check`, and so for every start -------------------------------------------------------------
 
 
 def check_locations(app_configs: Any = None, **options: Any) -> list[Any]:
@@ -72,3 +107,34 @@ def _complaints(location: Location) -> Iterator[tuple[str, str]]:
         served = getattr(settings, name, None)
         if served and Path(served).resolve() in (directory.resolve(), *directory.resolve().parents):
             yield "E003", f"{location.setting} is {str(directory)!r}, which is in {name}, which every visitor may read"
+
+
+# -- commands ----------------------------------------------------------------------------------------------------------
+
+
+class LockedCommand(BaseCommand):
+    """A command that is left out while another process runs it.
+
+    class Command(LockedCommand):
+        def handle(self, *args, **options): ...
+
+    lock: its name; None: that of the module. lock_wait: seconds to wait for the other; 0: not at all. held: the lock,
+    while `handle` runs: ask `self.held.lost`, or let writes rest on it.
+    """
+
+    lock: ClassVar[str | None] = None
+    lock_wait: ClassVar[float] = 0
+    held: Any = None
+
+    def execute(self, *args: Any, **options: Any) -> Any:
+        """Run the command, unless another process does."""
+        name = self.lock or type(self).__module__.rpartition(".")[2]
+        lock = shared_location().handle(f"django/commands/{name}", DistributedLock)
+        with ExitStack() as stack:
+            try:
+                self.held = stack.enter_context(lock.hold(timeout=self.lock_wait))
+            except LockTimeoutError:
+                output = OutputWrapper(options["stdout"]) if options.get("stdout") else self.stdout
+                output.write(f"{name} runs elsewhere")
+                return None
+            return super().execute(*args, **options)

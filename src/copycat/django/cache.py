@@ -22,7 +22,7 @@ from typing import Any, Final, TypeVar
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 
 from copycat.collections import DistributedCache, MapMirror
-from copycat.django.settings import cache_location
+from copycat.django.apps import cache_location
 from copycat.errors import (
     ApplicationError,
     ClosedError,

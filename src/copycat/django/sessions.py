@@ -8,8 +8,8 @@ from typing import Any, Final, cast
 from django.contrib.sessions.backends.cache import SessionStore as CachedSessionStore
 
 from copycat.collections import DistributedMap
+from copycat.django.apps import shared_location
 from copycat.django.cache import Cache, Stored
-from copycat.django.settings import shared_location
 from copycat.plugins import TROUBLE
 
 _log = logging.getLogger(__name__)
