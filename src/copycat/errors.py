@@ -5,7 +5,8 @@
     │   ├── UnavailableError      the cluster does not answer, whatever the call
     │   │   ├── NoLeaderError
     │   │   ├── ConnectError      (also ConnectionError)
-    │   │   └── QueryTimeoutError (also TimeoutError)
+    │   │   └── QueryUnansweredError (also QueryTimeoutError)
+    │   ├── QueryTimeoutError     (also TimeoutError)
     │   ├── OverloadedError
     │   │   └── QueueFullError
     │   ├── ConflictError
@@ -100,8 +101,12 @@ class ConnectError(UnavailableError, ConnectionError):
         self.tried: dict[str, str] = dict(tried or {})
 
 
-class QueryTimeoutError(UnavailableError, TimeoutError):
-    """A query got no answer in time. Queries change nothing, so it is safe to repeat."""
+class QueryTimeoutError(RetryableError, TimeoutError):
+    """Time is up for a query, or for the condition of a `wait_for`. Both are safe to repeat."""
+
+
+class QueryUnansweredError(QueryTimeoutError, UnavailableError):
+    """The cluster did not answer a query in time."""
 
 
 class OverloadedError(RetryableError):
@@ -109,7 +114,7 @@ class OverloadedError(RetryableError):
 
 
 class QueueFullError(OverloadedError):
-    """So many items wait in the queue as `limit` allows. Nothing was put."""
+    """The queue has as many waiting items as `limit` allows. Nothing was put."""
 
 
 class ConflictError(RetryableError):

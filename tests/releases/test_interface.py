@@ -28,10 +28,11 @@ from tests.test_project import logged_lines, unlogged
 
 PARTS = [
     *("RaftServer.belonging", "RaftServer.desk", "Transaction.__init__", "Team.__init__", "View.__init__"),
-    *("DistributedLock.__aenter__", "DistributedLock.__aexit__", "Method.check"),
+    *("DistributedLock.__aenter__", "DistributedLock.__aexit__", "Method.check", "DistributedLock.release"),
 ]
 """What no page and no docstring speaks of: parts of a running server, which have other names now; how Copycat makes
-what it hands to programs; and an `async with` that only ever raised an error, as it does still."""
+what it hands to programs; an `async with` that only ever raised an error, as it does still; and the arguments of a
+`release` that was for other parts of Copycat."""
 
 
 DERIVED = ["RaftConfig(heartbeat_ms=)", "RaftConfig(lease_ms=)", "copycat server --heartbeat default"]
@@ -102,6 +103,11 @@ def changes(old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, tuple[A
     return {name: each for name, each in found.items() if not (name.endswith("=)") and each == ("None", "Ellipsis"))}
 
 
+def is_free(fact: str) -> bool:
+    """Whether a value may be another one now."""
+    return fact.removeprefix("copycat.raft.") in DERIVED or fact.partition("(")[0].endswith(tuple(PARTS))
+
+
 @cache
 def facts(release: Release) -> dict[str, Any]:
     found: dict[str, Any] = json.loads(run(release, ROOT, interface.__file__))
@@ -123,7 +129,7 @@ def test_every_documented_name_takes_what_it_took(old: Release, here: griffe.Mod
 def test_every_value_that_programs_data_and_scripts_rely_on_is_what_it_was(old: Release) -> None:
     found = changes(facts(old), facts(HERE))
 
-    assert {name: each for name, each in found.items() if name.removeprefix("copycat.raft.") not in DERIVED} == {}
+    assert {name: each for name, each in found.items() if not is_free(name)} == {}
 
 
 def test_what_is_derived_now_is_what_it_was() -> None:
