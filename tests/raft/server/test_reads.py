@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,7 @@ from copycat.io.transport.frame import MAX_FRAME
 from copycat.io.transport.transport import Principal, Role
 from copycat.raft.client.client import RaftClient
 from copycat.raft.client.stale import StaleClient
+from copycat.raft.core.events import Event, ReadRequested
 from copycat.raft.core.follower import Follower
 from copycat.raft.machine.executor import LogExecutor
 from copycat.raft.machine.host import ReplicaContext
@@ -44,6 +46,7 @@ from copycat.raft.protocol.wire import (
     encode_results,
 )
 from copycat.raft.server import incoming as incoming_frames
+from copycat.raft.server.driver import Driver, Observer
 from copycat.raft.server.incoming import IncomingFrames
 from copycat.raft.server.options import ServerLimits
 from copycat.raft.server.reads import Reads, WaitingQuery
@@ -236,6 +239,40 @@ async def test_a_read_sees_what_another_client_was_told_is_done_through_whicheve
         for number in range(20):
             await put(writer, "k", number)
             assert await asyncio.gather(*(get(reader, "k", level) for reader in readers)) == [number] * 3
+
+
+class Steps(Observer):
+    """Counts the reads that a core is asked to confirm."""
+
+    reads = 0
+
+    def stepping(self, driver: Driver, events: Sequence[Event]) -> None:
+        self.reads += sum(isinstance(event, ReadRequested) for event in events)
+
+
+@pytest.mark.parametrize(("size", "is_asked"), [(1, False), (2, True), (3, True)])
+async def test_only_a_leader_without_other_members_answers_without_asking_its_core(size: int, is_asked: bool) -> None:
+    async with Cluster(size) as cluster:
+        leader = await cluster.elected()
+        writer, reader = [await cluster.client(name, to=[leader], session_timeout=600.0) for name in ("one", "other")]
+        driver = cluster.servers[await cluster.elected()].driver
+        assert driver is not None
+        driver.observer = steps = Steps()
+        for number in range(20):
+            await put(writer, "k", number)
+            assert await get(reader, "k") == number
+
+    assert (steps.reads >= 20) is is_asked
+
+
+async def test_a_leader_without_other_members_answers_a_query_after_the_commands_called_before_it() -> None:
+    async with Cluster(1) as cluster:
+        client = await cluster.client()
+        for number in range(20):
+            written = asyncio.ensure_future(put(client, "k", number))
+            await asyncio.sleep(0)
+            assert await get(client, "k") == number
+            await written
 
 
 # -- followers ---------------------------------------------------------------------------------------------------------

@@ -303,6 +303,9 @@ class IncomingFrames:
         client, driver = self._clients.get(connection), self._server.driver
         if client is None:
             return
+        if driver is not None and len(frames) == 1 and frames[0][:1] == _QUERY:
+            driver.requests.query_from_client(client, frames[0])
+            return
         if driver is not None and _ONLY_BATCHES.issuperset([frame[:1] for frame in frames]):
             driver.requests.batches_from_client(client, frames)
             return
@@ -370,6 +373,7 @@ class IncomingFrames:
         return append
 
 
+_QUERY = bytes([Tag.QUERY])
 _ONLY_BATCHES = frozenset({bytes([Tag.BATCH])})
 _IDENTITY, _APPEND, _STATUS = int(Tag.IDENTITY), int(Tag.APPEND), int(Tag.STATUS)  # looked up once, for every frame
 
