@@ -5,8 +5,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
 
-from copycat.cli.command import SettingError, quiet
-from copycat.cli.own_classes import resources_of
+from copycat.cli.command import SettingError, quiet, resources_of
 from copycat.errors import ConnectError, DirectoryInUseError, ForeignDirectoryError
 from copycat.io.storage.disk import OsDisk
 from copycat.io.storage.locks import holder_of
