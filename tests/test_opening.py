@@ -64,6 +64,17 @@ def test_a_url_says_which_server_is_preferred(query: str, selection: str) -> Non
     assert client._session.selection == ServerSelection(selection)
 
 
+def test_localhost_is_a_directory_with_a_warning_until_it_is_there(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    copycat.open("localhost")
+    (tmp_path / "localhost").mkdir(exist_ok=True)
+    copycat.open("localhost")
+
+    assert caplog.text.count('"localhost" is taken for a directory') == 1
+
+
 def test_a_url_says_whether_other_servers_are_tried() -> None:
     for query, discover in (("", True), ("?only", False), ("/orders?leader&only", False)):
         client: Any = copycat.open(f"copycat://h1:5000{query}")
@@ -278,7 +289,7 @@ MEMBERS = "a=h:1,b=h:2"
             "listen= is an address, as '0.0.0.0:5001', not 5001",
         ),
         ("copycat://h:1", {"serializer": dict}, "serializer= is a Serializer, not <class 'dict'>"),
-        ("data/", {"memory_limit": "1GB"}, "memory_limit= is a number of bytes, not '1GB'"),
+        ("data/", {"memory_limit": "much"}, "memory_limit= is a number of bytes, or a size such as .512MiB., not"),
         ("data/", {"level_max": "10"}, "level_max= is a level, as 10, not '10'"),
         ("data/", {"level_max": 0, "shared": True}, "level_max is 0; it must be 1 or more"),
         ("copycat://h:1", {"level_max": 10}, "level_max= is for a replica"),

@@ -299,7 +299,7 @@ async def test_a_foreign_thread_is_refused_by_name_and_does_no_harm() -> None:
         assert words.startswith("used from thread 'asyncio_")
         assert words.endswith(
             "but it belongs to the event loop of thread 'MainThread'; call it inside a coroutine, and run that with "
-            "asyncio.run_coroutine_threadsafe(coroutine(), loop)"
+            "asyncio.run_coroutine_threadsafe(coroutine(), loop); for threads there is copycat.blocking"
         )
 
     async def coroutine() -> None:

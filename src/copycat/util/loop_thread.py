@@ -181,7 +181,7 @@ class Context:
             raise ThreadError(
                 f"used from thread {threading.current_thread().name!r}, but it belongs to the event loop of thread "
                 f"{self._thread.name!r}; call it inside a coroutine, and run that with "
-                "asyncio.run_coroutine_threadsafe(coroutine(), loop)"
+                "asyncio.run_coroutine_threadsafe(coroutine(), loop); for threads there is copycat.blocking"
             )
 
     @property

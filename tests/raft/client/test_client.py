@@ -193,6 +193,7 @@ async def test_a_foreign_thread_is_refused_and_both_threads_are_named() -> None:
             assert str(error) == (
                 "used from thread 'foreign', but it belongs to the event loop of thread 'MainThread'; "
                 "call it inside a coroutine, and run that with asyncio.run_coroutine_threadsafe(coroutine(), loop)"
+                "; for threads there is copycat.blocking"
             )
         assert await say(client, "b")
         assert list(cluster.model.executed) == ["b"]

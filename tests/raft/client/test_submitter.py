@@ -585,6 +585,15 @@ async def new() -> Begin:
     return begin
 
 
+@pytest.mark.parametrize("other", [1, True, 0.5, "a", b"a", [], (), {}])
+async def test_a_future_compared_with_a_value_warns_and_stays_unequal(new: Begin, other: object) -> None:
+    future = new()
+    with pytest.warns(RuntimeWarning, match=r"^map 'users'\.put was compared without await; write: await"):
+        assert future != other
+    assert [new(), future].index(future) == 1
+    assert future in {future}
+
+
 async def test_a_future_used_as_truth_value_raises_and_names_what_was_forgotten(new: Begin) -> None:
     with pytest.raises(TypeError, match=r"^map 'users'\.put was used as true or false without await; write: if await"):
         bool(new())
