@@ -75,12 +75,15 @@ WAYS = {
     "HeldScope": ("BlockingScope[{}]", "hold"),
     "HeldTogether": ("BlockingTogether[{}]", "hold_several"),
     "Listener": ("Listener[{}]", "listen"),
+    "Listing": ("Iterator[{}]", "iterate"),
     "MapMirror": ("MapMirror[{}]", "mirror"),
     "MapWatch": ("MapWatch[{}]", "watch"),
     "S": ("MachineHandle", "handle"),
     "Self": ("Self", "again"),
+    "SetMirror": ("SetMirror[{}]", "mirror"),
     "SetWatch": ("SetWatch[{}]", "watch_set"),
     "Team": ("Team[{}]", "join"),
+    "ValueMirror": ("ValueMirror[{}]", "mirror"),
 }
 """By what a method brings: what that is without await, and the method of a wrapper that brings it. Others wait."""
 
@@ -101,7 +104,7 @@ PLACES = {
     "Iterator": "collections.abc",
     "Listener": "copycat.blocking.callbacks",
     "MachineHandle": "copycat.blocking.copycat",
-    "MapMirror": "copycat.blocking.mirroring",
+    **dict.fromkeys(("MapMirror", "SetMirror", "ValueMirror"), "copycat.blocking.mirroring"),
     "MapWatch": "copycat.blocking.iteration",
     "SetWatch": "copycat.blocking.iteration",
     "opening": "copycat",
@@ -244,6 +247,8 @@ def waiting(method: Function, text: str, own_way: str | None) -> str:
     call = [f"self._awaited.{method.name}", *passed_on(method)]
     if own_way == "handle":
         call.insert(0, "resource")
+    elif way == "mirror":
+        call.insert(0, kind)
     body = f"self._{own_way or way}({', '.join(call)})"
     if own_way == "at once":
         body = f"{call[0]}({', '.join(call[1:])})"

@@ -13,6 +13,7 @@ from typing import Any, Final, Generic, Self, TypeVar
 
 from copycat.errors import ClosedError
 from copycat.util import listeners, tasks
+from copycat.util.first_guesses import formerly
 from copycat.util.loop_thread import Gate, OwnThread
 
 _log = logging.getLogger(__name__)
@@ -73,6 +74,7 @@ class Callbacks:
                 _log.error("a listener failed: %r", tasks.as_failure(error), exc_info=error)
 
 
+@formerly("attach", "hear", "work")
 class Listener(Generic[T]):
     """One callback, heard until it is closed. Leaving its `with` block closes it."""
 
@@ -82,9 +84,9 @@ class Listener(Generic[T]):
         self._callbacks = callbacks
         self._tell = tell
         self._is_closed = False
-        self._awaited: listeners.Listener[Any]  # from `attach` on
+        self._awaited: listeners.Listener[Any]  # from `_attach` on
 
-    def attach(self, awaited: listeners.Listener[Any]) -> Self:
+    def _attach(self, awaited: listeners.Listener[Any]) -> Self:
         """`awaited` is what hears on the loop."""
         self._awaited = awaited
         return self
@@ -109,11 +111,11 @@ class Listener(Generic[T]):
 
     # -- on the loop ---------------------------------------------------------------------------------------------------
 
-    def hear(self, value: T) -> None:
+    def _hear(self, value: T) -> None:
         """Have the callback called."""
         self._callbacks.call(self._call, value)
 
-    async def work(self, value: T) -> None:
+    async def _work(self, value: T) -> None:
         """Have the callback called, and fail if it does."""
         await self._callbacks.see_through(self._call, value)
 

@@ -117,8 +117,8 @@ class ChangeWatch(Iterator[list[T]], Generic[T]):
     """
 
     def __init__(self, bridge: Bridge, awaited: watch.ChangeWatch[T]) -> None:
-        self._steps = awaited.steps
-        self._pages = Items(bridge, awaited.pages)
+        self._steps = awaited._steps
+        self._pages = Items(bridge, awaited._pages)
         self._has_begun = False
         self._lock = threading.Lock()  # threads may share this: each step is for one of them
 
