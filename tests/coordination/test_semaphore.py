@@ -199,7 +199,7 @@ async def test_a_write_may_rest_on_what_is_held(replicas: Replicas) -> None:
         await users.put("bob", 2, guard=theirs)
 
     with pytest.raises(LockLostError):
-        await users.put("ann", 3, guard=gpus.by_token(mine.token))
+        await users.put("ann", 3, guard=gpus._by_token(mine.token))
     assert await users.get("ann") == 1
 
 

@@ -15,6 +15,7 @@ from typing import Any, Generic, TypeVar, overload
 from copycat.coordination.claims import Claimant, ClaimFuture, Grant
 from copycat.coordination.scope import HeldScope, reason
 from copycat.errors import ConfigurationError, LockTimeoutError, LostError, NoAnswerError, UsageError
+from copycat.util.first_guesses import formerly
 from copycat.util.waiting import check_timeout
 
 R = TypeVar("R")
@@ -25,6 +26,7 @@ D = TypeVar("D", bound=Grant)
 E = TypeVar("E", bound=Grant)
 
 
+@formerly("stand_in", "leave")
 class HeldTogether(Generic[R]):
     """A scope around other scopes, with one body.
 
@@ -43,32 +45,32 @@ class HeldTogether(Generic[R]):
         try:
             return await enter(self._scopes)
         except BaseException:
-            await self.leave(CancelledError())  # the body never began
+            await self._leave(CancelledError())  # the body never began
             raise
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await self.leave(reason(error))
+        await self._leave(reason(error))
 
-    def stand_in(self, is_caller: Callable[[], bool]) -> list[Grant]:
+    def _stand_in(self, is_caller: Callable[[], bool]) -> list[Grant]:
         """Stand in, as a HeldScope does."""
-        return [scope.stand_in(is_caller) for scope in self._scopes]
+        return [scope._stand_in(is_caller) for scope in self._scopes]
 
-    async def leave(self, error: BaseException | None) -> None:
+    async def _leave(self, error: BaseException | None) -> None:
         """Give back everything at once: the body has ended for this `reason`. Raises the loss of any, if that is it."""
         losses: list[LostError] = []
         ended: list[tuple[HeldScope[Any], Future[bool] | None, BaseException | None]] = []
         why = error
         for scope in reversed(self._scopes):
             try:
-                ended.append((scope, scope.end(why), why))
+                ended.append((scope, scope._end(why), why))
             except LostError as loss:
                 losses.append(loss)
                 why = why or CancelledError()  # the others are as those of a body that was cancelled
         for scope, released, why in ended:
             try:
-                await scope.see_off(released, why)
+                await scope._see_off(released, why)
             except LostError as loss:
                 losses.append(loss)
         if losses:
@@ -123,14 +125,14 @@ def hold_all(*scopes: HeldScope[Any], timeout: float | None = None) -> HeldToget
     async def enter(entered: list[HeldScope[Any]]) -> tuple[Any, ...]:
         held: dict[HeldScope[Any], Any] = {}
         asked: list[tuple[Claimant, ClaimFuture]] = []
-        allowed = scopes[0].claimant._answer_seconds if seconds == 0 else seconds
+        allowed = scopes[0]._claimant._answer_seconds if seconds == 0 else seconds
         patience = asyncio.timeout(None if allowed == inf else allowed)
         try:
             async with patience:
                 for scope in sorted(scopes, key=place_of):
                     if seconds == 0:
-                        scope.claim = partial(_at_once, scope.claim)
-                    scope.claim = partial(_noted, scope, scope.claim, asked)
+                        scope._claim = partial(_at_once, scope._claim)
+                    scope._claim = partial(_noted, scope, scope._claim, asked)
                     held[scope] = await scope.__aenter__()
                     entered.append(scope)
         except TimeoutError as error:
@@ -150,7 +152,7 @@ def _noted(
 ) -> ClaimFuture:
     """Make the claim of a scope, and append it."""
     claim = make()
-    asked.append((scope.claimant, claim))
+    asked.append((scope._claimant, claim))
     return claim
 
 
@@ -173,5 +175,5 @@ def _at_once(make: Callable[[], ClaimFuture]) -> ClaimFuture:
 
 def place_of(scope: HeldScope[Any]) -> tuple[bytes, int, bytes]:
     """Return the place of what a scope holds in the order of all things."""
-    claimant = scope.claimant
-    return claimant.session.cluster_id, claimant._target, scope.place
+    claimant = scope._claimant
+    return claimant.session.cluster_id, claimant._target, scope._place

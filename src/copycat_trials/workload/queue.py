@@ -129,13 +129,14 @@ class QueueWork(Work):
     async def _finish(
         self, queue: DistributedQueue[str], job: HeldItem[str], caller: Caller, chooser: Random, *, has_failed: bool
     ) -> bool:
+        finish: Callable[..., Awaitable[bool]] = getattr(queue, "finish")  # noqa: B009  # as every release calls it
         if has_failed:
             delay, counts = chooser.choice((0, 0, 1.5)), chooser.random() < 0.5
-            back = partial(queue.finish, job, has_failed=True)
+            back: Callable[[], Awaitable[bool]] = partial(finish, job, has_failed=True)
             if hasattr(queue, "put_back"):  # which clients of 0.2.0 have not
                 back = partial(queue.put_back, job, delay=delay, counts=counts)
             return await caller.record("back", back, value=job.token)
-        return await caller.record("done", partial(queue.finish, job, has_failed=False), value=job.token)
+        return await caller.record("done", partial(finish, job, has_failed=False), value=job.token)
 
     async def conclude(self, client: Copycat) -> None:
         """Clients that are gone hold nothing: so all that is left can be taken, or lies aside."""
