@@ -358,7 +358,7 @@ def assert_nothing_is_left_behind(replicas: Replicas, handle: Any) -> None:
         parts = {name for name, _ in state}
         assert parts.isdisjoint({"audience", "lifetimes", "returning", "held", "line", "dead"})
         assert not (isinstance(handle, DistributedGroup) and "entries" in parts)
-        is_watched = "history" in parts  # which is kept for a day
+        is_watched = "history" in parts and not isinstance(handle, DistributedQueue)  # which is kept for a day
     assert len(timers(replicas)) == is_watched
     if isinstance(handle, Claimant):
         assert (handle._claims, handle._grants) == ({}, {})

@@ -16,17 +16,26 @@ from copycat.coordination.queue_machine import (
     DEAD_AND_WHY,
     DISCARD,
     DONE,
+    DONE_ALL,
+    LENGTHS,
+    LISTEN,
+    NEXT,
+    PASS_ALL_ON,
     PASS_ON,
     PUT,
     PUT_BACK,
     REVIVE,
+    SET_ASIDE,
     SIZE,
     START,
+    TAKEN,
     TOO_MANY,
+    UNFINISHED,
     WRITE,
     QueueMachine,
 )
 from copycat.errors import ApplicationError
+from copycat.resource import rows
 from copycat.testing import StateMachineHarness
 
 ATTEMPTS = 2
@@ -52,6 +61,10 @@ class QueueModel(RuleBasedStateMachine):
         self.waiting: list[tuple[Any, int, int]] = []  # session, request, lease
         self.told: dict[int, list[tuple[int, int, int]]] = {}  # by session: event, request, item or 0
         self.last = 0  # token
+        self.since: dict[int, int] = {}  # by item: when it was put, taken or returned
+        self.buried: list[int] = []  # every item that was set aside, each time
+        self.listener = self.queue.session()
+        self.queue.apply(LISTEN, SET_ASIDE, session=self.listener)
 
     @rule(target=sessions)
     def begin(self) -> Any:
@@ -174,6 +187,25 @@ class QueueModel(RuleBasedStateMachine):
             self.timers.update(dict.fromkeys(new, self.now + delay))
         self.serve()
 
+    @precondition(lambda self: self.held)
+    @rule(session=sessions, first=st.integers(0, 2), puts=st.booleans())
+    def finish_several(self, session: Any, first: int, puts: bool) -> None:
+        """All of them are done, or none."""
+        if not session.is_open:
+            return
+        held = list(self.held.items())[first:][:3]
+        tokens = [token for _, (_, _, token) in held]
+        call = (PASS_ALL_ON, tokens, [b"%d" % (self.items + 1), 0, 0, None, 0]) if puts else (DONE_ALL, tokens)
+        lost = next((place for place, (_, (holder, _, _)) in enumerate(held) if holder is not session), None)
+        assert self.queue.apply(*call, session=session) == lost
+        if lost is None:
+            for item, _ in held:
+                self.back(item, is_done=True)
+            if puts:
+                self.items += 1
+                self.attempts[self.items] = 0
+            self.serve()
+
     @rule(session=sessions, expired=st.booleans())
     def end(self, session: Any, expired: bool) -> None:
         if session.is_open:
@@ -229,6 +261,8 @@ class QueueModel(RuleBasedStateMachine):
         assert token > self.last
         item, self.last = self.ready()[0], token
         self.attempts[item] += 1
+        self.since[item] = self.now
+        self.lives.pop(item, None)  # it was taken in time
         self.held[item] = session, request, token
         if lease:
             assert self.queue.apply(START, token, session=session) is True
@@ -238,15 +272,14 @@ class QueueModel(RuleBasedStateMachine):
     def back(self, item: int, *, is_done: bool = False) -> None:
         del self.held[item]
         self.timers.pop(item, None)
+        self.since[item] = self.now
         if is_done:
             self.done |= {key: self.now + keep for key, (each, keep) in self.ids.items() if each == item and keep}
             self.remove(item)
         elif self.attempts[item] == ATTEMPTS:
-            del self.attempts[item]
-            self.lives.pop(item, None)
+            del self.attempts[item], self.since[item]
             self.dead.append(item)
-        elif self.lives.get(item, self.now + 1) <= self.now:
-            self.remove(item)
+            self.buried.append(item)
 
     def remove(self, item: int) -> None:
         del self.attempts[item]
@@ -267,6 +300,23 @@ class QueueModel(RuleBasedStateMachine):
         assert self.queue.query(SIZE) == len(self.attempts) - len(self.held)
         assert {each.token for each in machine._held.values()} == {token for _, _, token in self.held.values()}
         assert [each.request for each in machine._line.values()] == [request for _, request, _ in self.waiting]
+
+    @invariant()
+    def it_shows_what_there_is(self) -> None:
+        def age(item: int) -> int:
+            return self.now - self.since.setdefault(item, self.now)
+
+        def shown(query: int) -> list[tuple[int, ...]]:
+            return [(int(value), *rest) for _, value, *rest in rows(self.queue.query(query, 1000), 5)]
+
+        ready = [(item, self.attempts[item], age(item), 0) for item in self.ready()]
+        due = {item: until - self.now for item, until in self.timers.items() if item not in self.held}
+        later = {(item, self.attempts[item], age(item), left) for item, left in due.items()}
+        assert (shown(NEXT)[: len(ready)], set(shown(NEXT)[len(ready) :])) == (ready, later)
+        assert shown(TAKEN) == [(item, self.attempts[item], age(item), by.id) for item, (by, _, _) in self.held.items()]
+        assert self.queue.query(LENGTHS) == [len(ready) + len(later), len(self.dead)]
+        assert self.queue.query(UNFINISHED) == len(self.attempts)
+        assert [int(event.arguments[1]) for event in self.queue.events(self.listener)] == self.buried
 
     def teardown(self) -> None:
         self.queue.check_replay()
@@ -328,6 +378,9 @@ def test_the_dead_come_in_pages(queue: StateMachineHarness, monkeypatch: pytest.
         ),
         *((WRITE, (0, wrong)) for wrong in ([b"a"], [b"b", 0, "a", 0], [b"b", 0, b"a", -1], None)),
         *((CLAIM, wrong) for wrong in [(1, 0, -1, 1), (1, 0, 0, 0), (1, 0, 0, True), (1, 0, None, 1), (1, 0)]),
+        *((DONE_ALL, (wrong,)) for wrong in (1, [1, 1], ["1"], [[1]], None)),
+        *((PASS_ALL_ON, wrong) for wrong in [([], [b"b", 0]), ([1, 1], [b"b", 0, 0, None, 0])]),
+        *((LISTEN, (wrong,)) for wrong in (0, None, [SET_ASIDE])),
         *((each, (wrong,)) for each in (REVIVE, DISCARD) for wrong in (None, "1", 1.0)),
     ],
 )

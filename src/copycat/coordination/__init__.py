@@ -6,7 +6,7 @@ from copycat.util.lazy_import import load_later
 
 if TYPE_CHECKING:
     from copycat.coordination.election import DistributedLeaderElection, Term
-    from copycat.coordination.items import DeadItem, HeldItem, Retry
+    from copycat.coordination.items import DeadItem, HeldItem, Retry, TakenItem, WaitingItem
     from copycat.coordination.lock import DistributedLock, HeldLock
     from copycat.coordination.locks import DistributedLocks
     from copycat.coordination.queue import DistributedQueue
@@ -34,8 +34,10 @@ else:  # a program loads what it uses; and a group is made of a map, which stand
             "HeldPermits": "copycat.coordination.semaphore",
             "HeldScope": "copycat.coordination.scope",
             "Retry": "copycat.coordination.items",
+            "TakenItem": "copycat.coordination.items",
             "Team": "copycat.group",
             "Term": "copycat.coordination.election",
+            "WaitingItem": "copycat.coordination.items",
             "hold_all": "copycat.coordination.together",
         },
     )
@@ -55,8 +57,10 @@ __all__ = [
     "HeldPermits",
     "HeldScope",
     "Retry",
+    "TakenItem",
     "Team",
     "Term",
+    "WaitingItem",
     "hold_all",
 ]
 

@@ -9,11 +9,24 @@ Source: protocol §4.3, §6.
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterable, Iterator, Set
 from heapq import heappop, heappush
-from itertools import chain
+from itertools import chain, islice
 from typing import Any, Final, NamedTuple
 
 from copycat.coordination.claim_pool import PoolClaim, PoolMachine
-from copycat.resource import Commit, Derived, Executor, Right, iter_parts, rows, section
+from copycat.coordination.claim_queue import DELETED, UNKNOWN_AGE
+from copycat.resource import (
+    NO_RIGHT,
+    Audience,
+    Commit,
+    Derived,
+    Executor,
+    Right,
+    Session,
+    found_sessions,
+    iter_parts,
+    rows,
+    section,
+)
 
 PUT: Final = 5  # value, milliseconds until it may be taken, most that may wait or 0 -> whether it was put
 DONE: Final = 6  # token -> whether it was held
@@ -25,10 +38,21 @@ PUT_BACK: Final = 11  # token, milliseconds until it may be taken, whether that 
 CLEAR: Final = 12  # -> how many items waited
 ADD: Final = 13  # most that may wait or 0, item -> whether it was put, or TOO_MANY
 PASS_ON: Final = 14  # token of what is done or 0, [item, ...] of what is put; as WRITE
+DONE_ALL: Final = 15  # [token, ...] -> None; or, with none done, the place of the first that is not held
+PASS_ALL_ON: Final = 24  # [token, ...] of what is done, [item, ...] of what is put; as DONE_ALL
+LISTEN: Final = 25  # SET_ASIDE or EMPTIED
+UNLISTEN: Final = 26  # the same
 
 SIZE: Final = 18  # -> how many items wait
 DEAD: Final = 19  # id -> [id, value, attempts, ...] of some dead items after it
 DEAD_AND_WHY: Final = 20  # id -> [id, value, attempts, why, ...] likewise
+NEXT: Final = 21  # limit -> [id, value, attempts, age in ms, ms until it may be taken, ...] of the first that wait
+TAKEN: Final = 22  # limit -> [id, value, attempts, age in ms, session, ...] of those that are held longest
+UNFINISHED: Final = 23  # -> how many items wait or are held
+LENGTHS: Final = 27  # -> how many items wait, and how many are set aside
+
+SET_ASIDE: Final = 4  # event: id, value, attempts, why
+EMPTIED: Final = 5  # event: no item waits or is held
 
 TOO_MANY: Final = -1
 
@@ -51,11 +75,13 @@ WHY_MAX: Final = 500
 
 
 class QueueItem(NamedTuple):
-    """Something that is to be done. attempts: how often it was taken. due: log time before which it may not be."""
+    """Something that is to be done. attempts: how often it was taken. due: log time before which it may not be.
+    since: log time at which it was put, taken or returned, whichever was last; UNKNOWN_AGE before version 4."""
 
     value: bytes
     attempts: int = 0
     due: int = 0
+    since: int = UNKNOWN_AGE
 
 
 class _Ready(list[int], Derived):
@@ -68,7 +94,8 @@ class _DeadIds(list[int], Derived):
 
 class QueueMachine(PoolMachine, name="copycat.queue", version=4, upgrades=1):
     """The queue on a server. Since version 2 a worker may put an item back for later, and say why. Since version 3
-    items may have an id and a time to live. Since version 4 that ends no item which was taken in time.
+    items may have an id and a time to live. Since version 4 that ends no item which was taken in time; several items
+    can be done at once; programs can look at the items, and listen.
 
     The terms of a claim are a lease in milliseconds, 0 for none, and how many attempts an item has; once it holds one,
     the id of that stands after them.
@@ -83,6 +110,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=4, upgrades=1):
         self._reasons: dict[int, str] = {}  # of the dead, those that are known
         self._marks = ItemMarks(self._expire, self._forget_id)
         self._newest = 0  # id of the last one that was put
+        self._audience = Audience(may_miss=True)
         self._ready = _Ready()
         self._dead_ids = _DeadIds()
 
@@ -101,11 +129,27 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=4, upgrades=1):
         executor.register_command(CLEAR, self._clear, since=2, frees=True)
         executor.register_command(ADD, self._add_one, since=3)
         executor.register_command(PASS_ON, self._pass_on, check=self._check_pass_on, since=3)
+        executor.register_command(
+            DONE_ALL, self._done_all, check=self._check_done_all, since=4, needs=Right.LOCK, frees=True
+        )
+        executor.register_command(PASS_ALL_ON, self._pass_all_on, check=self._check_pass_all_on, since=4)
+        executor.register_command(LISTEN, self._listen, since=4, needs=Right.READ)
+        executor.register_command(UNLISTEN, self._unlisten, since=4, needs=NO_RIGHT, frees=True)
         executor.register_query(SIZE, self._size)
         executor.register_query(DEAD, self._dead_behind)
         executor.register_query(DEAD_AND_WHY, self._dead_and_why, since=2)
+        executor.register_query(NEXT, self._show_next, since=4)
+        executor.register_query(TAKEN, self._show_taken, since=4)
+        executor.register_query(LENGTHS, self._lengths, since=4)
+        executor.register_query(UNFINISHED, self._unfinished, since=4)
+
+    @found_sessions
+    def close(self, session: Session) -> None:
+        self._audience.leave(session)
+        super().close(session)
 
     def delete(self) -> None:
+        self._audience.end(self._executor, DELETED)
         for each in (self._items, self._dead, self._reasons, self._ready):
             self._executor.let_go(each)
         self._items = {}  # first: what is given back now does not wait again
@@ -114,8 +158,10 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=4, upgrades=1):
 
     def snapshot(self) -> Iterator[Any]:
         """Yield the parts of a pool, and the items."""
-        items = ((id_, *item) for id_, item in self._items.copy().items())
-        dead = ((id_, *item) for id_, item in self._dead.copy().items())
+        now = self._items.copy()
+        items = ((id_, *item[:3]) for id_, item in now.items())
+        dead = ((id_, *item[:3]) for id_, item in self._dead.copy().items())
+        times = ((id_, item.since) for id_, item in now.items() if item.since != UNKNOWN_AGE)
         return chain(
             super().snapshot(),
             section("newest", [[self._newest]]),
@@ -124,6 +170,8 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=4, upgrades=1):
             section("reasons", iter_parts(self._reasons.copy().items())),
             section("marks", self._marks.marks()),
             section("ids", self._marks.done()),
+            section("history", iter_parts(times)),  # `copycat export` of every release passes over these two names
+            section("audience", self._audience.snapshot()),
         )
 
     def restore(self, parts: Iterable[Any]) -> None:
@@ -133,22 +181,25 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=4, upgrades=1):
         self._dead_ids += sorted(self._dead)
 
     def restore_section(self, name: str, part: list[Any]) -> None:
-        if name == "newest":
+        if name in ("items", "dead"):
+            items = self._items if name == "items" else self._dead
+            items.update((id_, QueueItem(*item)) for id_, *item in rows(part, 4))
+        elif name == "history":
+            for id_, since in rows(part, 2):
+                value, attempts, due, _ = self._items[id_]
+                self._items[id_] = QueueItem(value, attempts, due, since)
+        elif name == "newest":
             (self._newest,) = part
-            return
-        if name == "reasons":
+        elif name == "reasons":
             self._reasons.update(rows(part, 2))
-            return
-        if name == "marks":
+        elif name == "marks":
             self._marks.restore_marks(part)
-            return
-        if name == "ids":
+        elif name == "ids":
             self._marks.restore_done(part)
-            return
-        if name not in ("items", "dead"):
+        elif name == "audience":
+            self._audience.restore(self._executor, part)
+        else:
             raise ValueError(f"a queue has no {name!r}")
-        items = self._items if name == "items" else self._dead
-        items.update((id_, QueueItem(*item)) for id_, *item in rows(part, 4))
 
     # -- items ---------------------------------------------------------------------------------------------------------
 
@@ -213,15 +264,20 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=4, upgrades=1):
     def _remove(self, id_: int, *, is_done: bool = False) -> None:
         del self._items[id_]
         self._marks.remove(self._executor, id_, is_done=is_done)
+        self._tell_if_empty()
+
+    def _now(self) -> int:
+        """The time for `QueueItem.since`."""
+        return self._executor.time if self._executor.version >= 4 else UNKNOWN_AGE
 
     def _add(self, value: bytes, delay_ms: int) -> None:
         # Above the last one even where several are put at one index.
         id_ = self._newest = max(self._executor.index, self._newest + 1)
         if delay_ms:
             self._executor.schedule(delay_ms, self._ripen, id_)
-            self._items[id_] = QueueItem(value, due=self._executor.time + delay_ms)
+            self._items[id_] = QueueItem(value, 0, self._executor.time + delay_ms, self._now())
         else:
-            self._items[id_] = QueueItem(value)
+            self._items[id_] = QueueItem(value, 0, 0, self._now())
             heappush(self._ready, id_)
 
     def _ripen(self, id_: int) -> None:
@@ -259,17 +315,40 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=4, upgrades=1):
         refusal = self._check_pass_on(commit, token, items)
         if refusal is None:
             self._done(commit, token)
-            for item in rows(items, ITEM_WIDTH):
-                self._settle(item[3])
-                if not self._is_taken(item[3]):
-                    self._add_marked(*item)
-            self._serve()
+            self._add_all(items)
         return refusal
+
+    def _add_all(self, items: list[Any]) -> None:
+        for item in rows(items, ITEM_WIDTH):
+            self._settle(item[3])
+            if not self._is_taken(item[3]):
+                self._add_marked(*item)
+        self._serve()
 
     def _check_pass_on(self, commit: Commit, token: int, items: list[Any]) -> int | None:
         for item in rows(items, ITEM_WIDTH):
             _check_marked(*item)
         return self._check_write(commit, token, [])
+
+    def _done_all(self, commit: Commit, tokens: list[int]) -> int | None:
+        return self._pass_all_on(commit, tokens, [])
+
+    def _check_done_all(self, commit: Commit, tokens: list[int]) -> int | None:
+        if tokens.__class__ is not list or len({token for token in tokens if type(token) is int}) < len(tokens):
+            raise TypeError("what is done is a list of tokens, each of them once")
+        return next((place for place, token in enumerate(tokens) if self._check_done(commit, token) is not None), None)
+
+    def _pass_all_on(self, commit: Commit, tokens: list[int], items: list[Any]) -> int | None:
+        refusal = self._check_pass_all_on(commit, tokens, items)
+        if refusal is None:
+            for token in tokens:
+                self._done(commit, token)
+            self._add_all(items)
+        return refusal
+
+    def _check_pass_all_on(self, commit: Commit, tokens: list[int], items: list[Any]) -> int | None:
+        self._check_pass_on(commit, 0, items)
+        return self._check_done_all(commit, tokens)
 
     def _put_back_for_later(self, commit: Commit, token: int, delay_ms: int, counts: Any, why: Any) -> bool:
         if type(delay_ms) is not int or type(counts) is not bool or type(why) is not str:
@@ -302,6 +381,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=4, upgrades=1):
         self._marks.keep(self._executor, held | self._dead.keys())
         self._executor.let_go(self._ready)
         self._ready = _Ready()
+        self._tell_if_empty()
         return size
 
     def _start(self, commit: Commit, token: int) -> bool:
@@ -321,7 +401,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=4, upgrades=1):
     def _revive(self, commit: Commit, id_: int) -> int:
         dead = self._take_dead(id_)
         for each, item in dead.items():
-            self._items[each] = QueueItem(item.value)
+            self._items[each] = QueueItem(item.value, since=self._now())
             heappush(self._ready, each)
         self._serve()
         return len(dead)
@@ -348,12 +428,59 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=4, upgrades=1):
         return dead
 
     def _set_aside(self, id_: int) -> None:
-        self._dead[id_] = self._items.pop(id_)
+        item = self._dead[id_] = self._items.pop(id_)._replace(since=UNKNOWN_AGE)
         insort(self._dead_ids, id_)
         self._marks.stay(id_)
+        why = self._reasons.get(id_, "")
+        self._audience.publish(self._executor, SET_ASIDE, SET_ASIDE, id_, item.value, item.attempts, why)
+        self._tell_if_empty()
+
+    # -- for those who look, or listen ---------------------------------------------------------------------------------
+
+    def _listen(self, commit: Commit, event: int) -> None:
+        self._audience.add(commit, _checked_event(event))
+
+    def _unlisten(self, commit: Commit, event: int) -> None:
+        self._audience.remove(commit, _checked_event(event))
+
+    def _tell_if_empty(self) -> None:
+        if not self._items:
+            self._audience.publish(self._executor, EMPTIED, EMPTIED)
+
+    def lengths(self) -> tuple[int, int]:
+        """Count the items that wait, and those that are set aside."""
+        return len(self._items) - len(self._held) - self._executor.overdue(self._expire), len(self._dead)
+
+    def _lengths(self, _commit: Commit) -> list[int]:
+        return [*self.lengths()]
 
     def _size(self, _commit: Commit) -> int:
-        return len(self._items) - len(self._held) - self._executor.overdue(self._expire)
+        return self.lengths()[0]
+
+    def _unfinished(self, commit: Commit) -> int:
+        return self._size(commit) + len(self._held)
+
+    def _show_next(self, _commit: Commit, limit: int) -> list[Any]:
+        """Those that may be taken, in that order; then those for later, by their places."""
+        items, now = self._items, self._executor.time
+        places = chain(_in_order(self._ready), (id_ for id_, item in items.items() if item.due))
+        waiting = (id_ for id_ in places if id_ in items and not self._marks.is_over(self._executor, id_))
+        return self._show_items(((id_, max(0, items[id_].due - now)) for id_ in waiting), limit)
+
+    def _show_taken(self, _commit: Commit, limit: int) -> list[Any]:
+        return self._show_items(((claim.terms[2], claim.session.id) for claim in self._held.values()), limit)
+
+    def _show_items(self, found: Iterable[tuple[int, int]], limit: int) -> list[Any]:
+        """A page of items. found: the id of each, and what ends its row."""
+        page: list[Any] = []
+        size, now = 0, self._executor.time
+        for id_, last in islice(found, min(limit, PAGE_ITEMS_MAX)):
+            value, attempts, _, since = self._items[id_]
+            page += id_, value, attempts, UNKNOWN_AGE if since == UNKNOWN_AGE else now - since, last
+            size += len(value)
+            if size >= PAGE_BYTES_MAX:
+                break
+        return page
 
     def _dead_behind(self, _commit: Commit, id_: int) -> list[Any]:
         return [field for each, item in self._page(id_) for field in (each, item.value, item.attempts)]
@@ -397,8 +524,9 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=4, upgrades=1):
         id_ = heappop(self._ready)
         claim.terms = (*claim.terms, id_)
         self._marks.rest(self._executor, id_)
-        item = self._items[id_] = self._items[id_]._replace(attempts=self._items[id_].attempts + 1)
-        return [item.attempts, lease_ms, item.value]
+        value, attempts, due, _ = self._items[id_]
+        self._items[id_] = QueueItem(value, attempts + 1, due, self._now())
+        return [attempts + 1, lease_ms, value]
 
     def _withdraw(self, commit: Commit, request: int) -> None:
         """Its worker never learnt that it was granted: that was no attempt."""
@@ -425,6 +553,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=4, upgrades=1):
             return
         if self._executor.version >= 4:
             self._marks.stay(id_)
+            self._items[id_] = item._replace(since=self._executor.time)
         elif not self._marks.wait(self._executor, id_):
             self._remove(id_)
             return
@@ -432,6 +561,22 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=4, upgrades=1):
             self._executor.schedule(item.due - self._executor.time, self._ripen, id_)
         else:
             heappush(self._ready, id_)
+
+
+def _in_order(heap: list[int]) -> Iterator[int]:
+    """Yield the members of a heap from the least on, and leave it as it is. That takes no longer where it is large."""
+    edge = [(heap[0], 0)] if heap else []
+    while edge:
+        least, place = heappop(edge)
+        yield least
+        for child in range(2 * place + 1, min(2 * place + 3, len(heap))):
+            heappush(edge, (heap[child], child))
+
+
+def _checked_event(event: object) -> int:
+    if type(event) is not int or event not in (SET_ASIDE, EMPTIED):
+        raise ValueError("a queue tells of items that are set aside, and that it is empty")
+    return event
 
 
 def _check_marked(value: object, delay_ms: int, ttl_ms: Any, key: object, keep_ms: Any) -> None:

@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator, Iterable
 from typing import Any
 
 from copycat.coordination import DistributedQueue, queue_machine
+from copycat.coordination.claim_queue import UNKNOWN_AGE
 from copycat.errors import ResourceTypeError
 from copycat.kinds.claimed import claim_tables, claims_page
 from copycat.kinds.kind import (
@@ -72,6 +73,7 @@ class QueueKind(ResourceKind):
             "items": item,
             "dead": item,
             "reasons": ("id", "why"),
+            "history": ("id", "since"),
             "ids": ("key", "timer"),
             "marks": ("id", "key", "keep_ms", "until", "timer"),
         }
@@ -86,7 +88,8 @@ class QueueKind(ResourceKind):
             {"id": id_, "attempts": attempts, "why": why.get(id_, ""), **value_text(data)}
             for id_, data, attempts in zip(*[iter(found_or_raised(dead)[: 3 * reader.rows])] * 3, strict=True)
         ]
-        return {**await claims_page(reader, target), "items": found_or_raised(size), "dead": dead_rows}
+        listed = await _listed(reader, target)
+        return {**await claims_page(reader, target), "items": found_or_raised(size), "dead": dead_rows, **listed}
 
     async def get(self, handle: DistributedQueue[Any], asked: Asked) -> AsyncIterator[Told]:
         waiting = await handle.size()
@@ -99,6 +102,26 @@ class QueueKind(ResourceKind):
             )
         await handle.put(asked.value)
         return told(f"{in_line(asked.value)}: put", item=asked.value)
+
+
+async def _listed(reader: PageReader, target: int) -> dict[str, Any]:
+    """Show the first items that wait, and those that workers have. Members of an earlier release list none."""
+    pages = await reader.ask([(target, each, reader.rows) for each in (queue_machine.NEXT, queue_machine.TAKEN)])
+    waiting, taken = ([] if is_error(page) else [*rows(page, 5)] for page in pages)
+    names = await reader.session_names(session for *_, session in taken) if taken else {}
+
+    def shown(id_: int, data: bytes, attempts: int, age_ms: int) -> dict[str, Any]:
+        return {
+            "id": id_,
+            "attempts": attempts,
+            "age_ms": None if age_ms == UNKNOWN_AGE else age_ms,
+            **value_text(data),
+        }
+
+    return {
+        "next": [{**shown(*item), "delay_ms": delay_ms} for *item, delay_ms in waiting],
+        "taken": [{**shown(*item), "session": session, "name": names.get(session, "")} for *item, session in taken],
+    }
 
 
 def _notes(id_: bytes | None, keep_ms: int, rest_ms: int) -> dict[str, Any]:
