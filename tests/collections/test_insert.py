@@ -64,3 +64,11 @@ async def test_what_a_map_keeps_for_a_session_goes_with_it(replicas: Replicas) -
     assert await ours.insert("job", 1, mode=PersistenceMode.EPHEMERAL)
     replicas.end(ours.session.session)  # type: ignore[attr-defined]  # of a LocalClient
     assert await theirs.insert("job", 2)
+
+
+@pytest.mark.parametrize("value", [0, False, "", [], 1])
+async def test_discard_tells_whether_there_was_a_value_whatever_it_was(replicas: Replicas, value: object) -> None:
+    (stock,) = await handles(replicas, DistributedMap, 1)
+    await stock.put("apples", value)
+
+    assert (await stock.discard("apples"), await stock.discard("apples"), await stock.size()) == (True, False, 0)

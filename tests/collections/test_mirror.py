@@ -7,13 +7,14 @@ from typing import Any
 
 import pytest
 
-from copycat.collections import DistributedMap, MapChange, MapMirror
+from copycat.collections import DistributedMap, DistributedSet, MapChange, MapMirror, SetChange
 from copycat.errors import (
     ClosedError,
     ConfigurationError,
     DecodeError,
     PermissionDeniedError,
     QueryTimeoutError,
+    UnavailableError,
     UnknownResourceError,
     UsageError,
 )
@@ -311,3 +312,92 @@ async def test_a_copy_that_may_no_longer_be_read_says_so_although_no_news_come(
             await local.wait_for(lambda _: False)
         with pytest.raises(PermissionDeniedError):
             len(local)
+
+
+async def test_a_wait_ends_when_the_handle_says(maps: list[DistributedMap[Any, Any]]) -> None:
+    async with maps[0].with_timeout(0.01).mirror() as local:
+        with pytest.raises(QueryTimeoutError, match=r"within 0\.01 s") as caught:
+            await local.wait_for(len)
+    assert not isinstance(caught.value, UnavailableError)
+
+
+# -- sets --------------------------------------------------------------------------------------------------------------
+
+
+async def test_a_copy_of_a_set_is_read_like_a_set() -> None:
+    reader, writer = await handles(Replicas(DistributedSet, count=2), DistributedSet, 2)
+    await asyncio.gather(*map(writer.add, ("ann", "amy", "bob")))
+    told: list[Any] = []
+
+    async with reader.mirror("a", on_change=lambda changes: told.append((changes, set(local)))) as local:
+        assert ("ann" in local, "bob" in local, len(local), local == {"ann", "amy"}) == (True, False, 2, True)
+        assert (local & {"ann", "cy"}, local - {"ann"}, {"cy"} | local) == ({"ann"}, {"amy"}, {"ann", "amy", "cy"})
+        await writer.add("al")
+        added = local.version
+        await asyncio.gather(writer.add("ben"), writer.clear())
+        await local.wait_for(lambda names: not names)
+
+    assert [({(each.member, each.is_added) for each in changes}, seen) for changes, seen in told] == [
+        ({("al", True)}, {"al", "amy", "ann"}),
+        ({("al", False), ("amy", False), ("ann", False)}, set()),
+    ]
+    assert added <= told[0][0][0].version < told[1][0][0].version
+    with pytest.raises(ClosedError):
+        _ = "ann" in local
+
+
+@pytest.mark.parametrize("kept", [4, 10_000])
+async def test_a_copy_of_a_set_is_the_set_at_every_version(monkeypatch: pytest.MonkeyPatch, kept: int) -> None:
+    """As with a map: pages are read while others write, sessions are lost, and changes are gone too soon."""
+    monkeypatch.setattr(history, "COUNT_MAX", kept)
+    monkeypatch.setattr("copycat.collections.watching.PAGE_KEYS_MAX", 7)
+    replicas = Replicas(DistributedSet, count=2)
+    reader, writer = await handles(replicas, DistributedSet[int], 2)
+    chooser, state, told = random.Random(kept), set[int](), set[int]()
+    truth = {replicas.index: set(state)}
+    views: list[tuple[int, set[int]]] = []
+
+    async def write(count: int) -> None:
+        for _ in range(count):
+            member, is_added = chooser.randrange(50), chooser.random() < 0.6
+            (state.add if is_added else state.discard)(member)
+            written = (writer.add if is_added else writer.remove)(member)
+            truth[replicas.index] = set(state)
+            if chooser.random() < 0.2:
+                await written
+
+    def note(changes: list[SetChange[int]]) -> None:
+        for change in changes:
+            assert (change.member in told) != change.is_added
+            told.symmetric_difference_update({change.member})
+        views.append((local.version, set(local)))
+
+    await write(60)
+    writing = asyncio.create_task(write(60))
+    async with reader.mirror(on_change=note) as local:
+        told.update(local)
+        await writing
+        for _ in range(10):
+            await write(15)
+            if chooser.random() < 0.5:
+                client(reader).expire()
+            views.append((local.version, set(local)))
+        await local.reached()
+        assert local == state == set(told)
+    assert len(views) >= 15
+    for version, view in views:
+        assert view == truth[max(index for index in truth if index <= version)], version
+
+
+async def test_a_copy_of_a_set_leaves_out_other_types_and_ends_with_the_set() -> None:
+    replicas = Replicas(DistributedSet)
+    (writer,), (strict,) = await handles(replicas, DistributedSet, 1), await handles(replicas, DistributedSet[int], 1)
+    await asyncio.gather(writer.add(1), writer.add("one"))
+
+    async with strict.mirror() as local:
+        await asyncio.gather(writer.add("two"), writer.add(2))
+        await local.reached()
+        assert (sorted(local), True in local) == ([1, 2], False)
+        await writer.delete()
+        with pytest.raises(UnknownResourceError):
+            await local.wait_for(lambda _: False)

@@ -42,6 +42,22 @@ async def test_numbers_come_by_size(stock: DistributedMap[Any, Any], monkeypatch
     assert await listed(stock.items(start=5, stop=5)) == await listed(stock.items(start=5, stop=4)) == []
 
 
+async def test_everything_that_is_listed_can_be_ordered_and_awaited(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pages, "PAGE_KEYS_MAX", 3)
+    cc = await connect(Replicas(DistributedMap, DistributedSet))
+    stock, numbers = await cc.create("stock", DistributedMap), await cc.create("numbers", DistributedSet)
+    for number in NUMBERS:
+        await stock.put(number, number)
+        await numbers.add(number)
+
+    for listing in (stock.keys, stock.values, numbers.members):
+        assert await listing(ordered=True) == await listed(listing(ordered=True)) == list(NUMBERS) != await listing()
+        assert await anext(listing(ordered=True, reverse=True)) == NUMBERS[-1]
+        with pytest.raises(ConfigurationError, match="ordered is True or False"):
+            listing(ordered="yes")
+    assert await stock.items(ordered=True) == list(zip(NUMBERS, NUMBERS, strict=True))
+
+
 async def test_pages_without_a_range_keep_their_order(stock: DistributedMap[Any, Any]) -> None:
     for number in NUMBERS:
         await stock.put(number, 0)

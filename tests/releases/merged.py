@@ -122,6 +122,7 @@ MERGED: Final[dict[str, tuple[str, ...]]] = {
     "portable.importing": ("portable.reading", "portable.importing"),
     "celery.consumer": ("celery.pool", "celery.consumer"),
     "celery.broker": ("celery.exchanges", "celery.broker"),
+    "django.apps": ("django.settings", "django.commands", "django.apps"),
     "django.cache": ("django.live_copy", "django.cache"),
     "kinds.kind": ("kinds.telling", "kinds.tables", "kinds.pages", "kinds.kind", "kinds.table"),
     "testing.harness": ("testing.suspects", "testing.harness"),

@@ -8,7 +8,8 @@ if TYPE_CHECKING:
     from copycat.collections.cache import CacheFigures, DistributedCache
     from copycat.collections.map import DistributedMap, MapWatch
     from copycat.collections.mirror import MapChange, MapMirror
-    from copycat.collections.set import DistributedSet, SetChange, SetWatch
+    from copycat.collections.set import DistributedSet, SetChange, SetMirror, SetWatch
+    from copycat.collections.watching import Listing
 else:  # a program loads what it uses
     __getattr__ = load_later(
         __name__,
@@ -17,10 +18,12 @@ else:  # a program loads what it uses
             "DistributedCache": "copycat.collections.cache",
             "DistributedMap": "copycat.collections.map",
             "DistributedSet": "copycat.collections.set",
+            "Listing": "copycat.collections.watching",
             "MapChange": "copycat.collections.mirror",
             "MapMirror": "copycat.collections.mirror",
             "MapWatch": "copycat.collections.map",
             "SetChange": "copycat.collections.set",
+            "SetMirror": "copycat.collections.set",
             "SetWatch": "copycat.collections.set",
         },
     )
@@ -30,10 +33,12 @@ __all__ = [
     "DistributedCache",
     "DistributedMap",
     "DistributedSet",
+    "Listing",
     "MapChange",
     "MapMirror",
     "MapWatch",
     "SetChange",
+    "SetMirror",
     "SetWatch",
 ]
 

@@ -1,45 +1,35 @@
-"""A copy of a map in this process that follows it, for plain reads.
+"""A copy of a map or a set in this process that follows it, for plain reads.
 
 The mirror reads the map page by page while others write, so its pages are of different moments. Then it applies every
 change since before the first page. Of a key that has changed since, the last change is right; of any other, its page.
 So the copy is the map at one moment, and it continues from there index by index.
 """
 
-import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, ItemsView, Iterator, Mapping, ValuesView
+from asyncio import Future
+from collections.abc import Callable, ItemsView, Iterable, Iterator, Mapping, ValuesView
 from dataclasses import dataclass
+from functools import partial
 from itertools import groupby
-from types import TracebackType
-from typing import Any, ClassVar, Final, Generic, Self, TypeVar
+from typing import Any, ClassVar, Generic, Self, TypeVar
 
 from msgspec import Struct
 
 from copycat.collections.watching import Prefix, Watching, encode_prefix, walk
 from copycat.errors import (
-    ClosedError,
     ConfigurationError,
     CopycatError,
     DecodeError,
     Outcome,
-    PermissionDeniedError,
-    QueryTimeoutError,
     UnknownResourceError,
-    UsageError,
     WatchGapError,
 )
 from copycat.resource import ConsistencyLevel, Resource, ResourceContext, Timeout
-from copycat.resource import event_stream as watch
-from copycat.resource.event_stream import Feed, change_index, readable
+from copycat.resource.event_stream import Feed, Mirror, change_index, readable
 from copycat.resource.state import Change
-from copycat.util.listeners import Listeners
-from copycat.util.tasks import TaskOwner, fail
-from copycat.util.waiting import check_timeout, is_met
+from copycat.util.waiting import is_met
 
 _log = logging.getLogger(__name__)
-
-UNSEEN: Final = (PermissionDeniedError, UnknownResourceError)
-"""Raised to who may not read the map, perhaps for a while. Without any right to it, it looks as if it was deleted."""
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -58,49 +48,34 @@ class MapChange(Generic[K, V]):
     version: int
 
 
-class MirroredMap(Struct, Generic[K, V], frozen=True, kw_only=True):
-    """The functions of a map that its mirror needs. Keys and values are canonical bytes, until `read` makes a change of
-    them.
+class Mirrored(Struct, Generic[K, V], frozen=True, kw_only=True):
+    """The functions of a map or a set that its mirror needs. Keys and values are canonical bytes, until `read` makes a
+    change of them. The members of a set are keys, each with the value True.
 
-    what: names the mirror in messages. items: reads every entry, a page at a time. timeout: of calls that name none.
+    ask: builds the question for the page after a key. pairs: finds keys and values in such a page.
     """
 
-    what: str
+    handle: Resource
     feed: Feed
-    items: Callable[[Timeout], AsyncIterator[tuple[bytes, bytes]]]
+    ask: Callable[[bytes], tuple[Any, ...]]
+    pairs: Callable[[list[bytes]], Iterable[tuple[bytes, bytes]]]
     read: Callable[[Change], "MapChange[K, V]"]
     encode_key: Callable[[Any], bytes]
     encode_value: Callable[[Any], bytes]
-    tasks: TaskOwner
-    timeout: float | None
 
 
-class MapMirror(Mapping[K, V]):
-    """A live copy of a map, or of the keys with a prefix: a Mapping, for the body of its `async with`.
+class EntriesMirror(Mirror, Generic[K, V]):
+    """The base of the live copies of maps and sets, which have every change."""
 
-    It shows the map as it was at one log index, `version`: some milliseconds ago, or when there was contact with the
-    cluster last. Each iteration shows one moment. When it cannot continue, as when the map was deleted, reading raises
-    why, as it raises ClosedError after the body. Whose user may not read the map any more gets PermissionDeniedError or
-    UnknownResourceError, and the copy again some seconds after the right is back.
-
-    An entry that this handle cannot read is left out, and logged; asking for its key raises DecodeError.
-    """
-
-    def __init__(self, of: MirroredMap[K, V], on_change: "Callable[[list[MapChange[K, V]]], object] | None") -> None:
+    def __init__(self, of: Mirrored[K, V], on_change: Callable[[Any], object] | None) -> None:
+        super().__init__(of.handle, of.feed, on_change)
         self._of = of
-        self._feed = of.feed
-        self._listeners: Listeners[list[MapChange[K, V]]] = Listeners(f"changes of {of.what}", tasks=of.tasks)
-        if on_change is not None:
-            self._listeners.add(on_change)
         self._entries: dict[bytes, tuple[K, V]] = {}  # by canonical bytes, which tell 1 from True
         self._unreadable: dict[bytes, bytes] = {}  # what is not of this handle's types, as it travels
         self._version = 0
-        self._waiting: dict[asyncio.Future[None], Callable[[Any], object]] = {}
-        self._following: asyncio.Task[CopycatError] | None = None
-        self._why_over: CopycatError | None = ClosedError(f"{of.what} is read in the body of its `async with`")
 
     def __repr__(self) -> str:
-        return f"<{self._of.what}: {len(self._entries)} entries, version {self._version}>"
+        return f"<{self._what}: {len(self._entries)} entries, version {self._version}>"
 
     # -- reading -------------------------------------------------------------------------------------------------------
 
@@ -109,32 +84,14 @@ class MapMirror(Mapping[K, V]):
         """The log index up to which every change is in this copy."""
         return self._version
 
-    def __getitem__(self, key: K) -> V:
-        encoded = self._of.encode_key(key)
-        entry = self._checked().get(encoded)
-        if entry is not None:
-            return entry[1]
-        if encoded in self._unreadable:
-            raise DecodeError(f"{self._of.what}: the value of key {key!r} is of another type; the log says which")
-        raise KeyError(key)
-
     def __len__(self) -> int:
         return len(self._checked())
 
     def __iter__(self) -> Iterator[K]:
         return iter([key for key, _ in list(self._checked().values())])
 
-    def items(self) -> ItemsView[K, V]:
-        """The pairs of keys and values."""
-        return _Items(self)
-
-    def values(self) -> ValuesView[V]:
-        """The values."""
-        return _Values(self)
-
     def _checked(self) -> dict[bytes, tuple[K, V]]:
-        if self._why_over is not None:
-            raise self._why_over.with_traceback(None)  # which would grow with each reading
+        self._require_shown()
         return self._entries
 
     # -- waiting -------------------------------------------------------------------------------------------------------
@@ -146,143 +103,71 @@ class MapMirror(Mapping[K, V]):
         Raises QueryTimeoutError; ConfigurationError for a version that the cluster has not come to; and why the copy
         is no longer updated.
         """
-        self._checked()
+        self._require_shown()
         if version is not None and self._version >= version:
             return
-        seconds = self._of.timeout if timeout is ... else timeout
+        seconds = self._handle._seconds(timeout)
         now = await self._feed.now(seconds)
         if version is not None and not 0 <= version <= now:
-            raise ConfigurationError(f"{self._of.what}: the cluster is at version {now}, and has no {version!r} yet")
+            raise ConfigurationError(f"{self._what}: the cluster is at version {now}, and has no {version!r} yet")
         self._feed.hurry()
         until = now if version is None else version
-        await self._wait(lambda _: self._version >= until, seconds, f"version {until}")
+        await self._wait(lambda: self._version >= until, seconds, f"version {until}")
 
-    async def wait_for(self, condition: Callable[[Self], object], *, timeout: float | None = None) -> None:
+    async def wait_for(self, condition: Callable[[Self], object], *, timeout: Timeout = ...) -> None:
         """Wait until `condition(self)` is true: `await local.wait_for(lambda flags: len(flags) >= 3)`.
 
         It is asked now and at every index that changes something, so it sees each state, however briefly it lasts, but
         for those that a gap has swallowed.
 
-        timeout: in seconds; 0: not at all; None: no limit. Raises QueryTimeoutError, what `condition` raises, and why
-        the copy is no longer updated.
+        timeout: in seconds; 0: not at all; None, the default: no limit. Raises QueryTimeoutError, what `condition`
+        raises, and why the copy is no longer updated.
         """
-        await self._wait(condition, check_timeout(timeout, is_wait=True), "the condition")
-
-    async def _wait(self, condition: Callable[[Self], object], timeout: float | None, what: str) -> None:
-        self._checked()
-        if is_met(condition, self):
-            return
-        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._waiting[future] = condition
-        try:
-            async with asyncio.timeout(timeout):
-                await future
-        except TimeoutError:
-            raise QueryTimeoutError(f"{self._of.what} did not come to {what} within {timeout} s") from None
-        finally:
-            del self._waiting[future]
-
-    def _ask_conditions(self) -> None:
-        for future, condition in tuple(self._waiting.items()):
-            if future.done():
-                continue
-            try:
-                if is_met(condition, self):
-                    future.set_result(None)
-            except BaseException as error:
-                fail(future, error)
+        await self._wait(partial(is_met, condition, self), self._handle._seconds_to_wait(timeout), "the condition")
 
     # -- following -----------------------------------------------------------------------------------------------------
 
-    async def __aenter__(self) -> Self:
-        if self._following is not None:
-            raise UsageError(f"{self._of.what} was entered before: make another")
-        try:
-            await self._feed.open(None)
-            self._take_on(await self._load(...))
-            self._version = self._feed.version
-            self._following = self._of.tasks.start(self._follow(), name="mirror")
-        except BaseException:
-            self._feed.close()
-            raise
-        self._following.add_done_callback(self._end)  # also when it is cancelled before it has begun
+    async def _begin(self, timeout: Timeout, *, is_first: bool) -> None:
+        await self._feed.open(None)
+        changes = await self._load(timeout)
         self._why_over = None
-        return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.close()
-        if self._following is not None:
-            await asyncio.wait([self._following])
-
-    def close(self) -> None:
-        """Stop following the map, as when the body is left; idempotent."""
-        if self._following is not None:
-            self._following.cancel()
-
-    async def _follow(self) -> CopycatError:
-        """Returns why it does not go on."""
-        while True:
-            why = await self._follow_while_seen()
-            if not isinstance(why, UNSEEN):
-                return why
-            self._stop_showing(why)
-            try:
-                await self._return()
-            except CopycatError as error:
-                return error
-
-    async def _return(self) -> None:
-        """Go on with the map as it is, once it can be seen again."""
-        while True:
-            await asyncio.sleep(watch.IDLE_SECONDS)
-            try:
-                await self._feed.now(None)  # a question, which leaves nothing in the log
-                await self._feed.open(None)
-                changes = await self._load(None)
-            except UNSEEN:
-                self._feed.close()
-                continue
-            self._why_over = None
+        if is_first:
+            self._take_on(changes)
+        else:
             self._show(changes)
-            self._version = self._feed.version
-            self._ask_conditions()
-            return
+        self._version = self._feed.version
 
-    async def _follow_while_seen(self) -> CopycatError:
+    async def _advance(self) -> None:
         try:
-            while True:
-                await self._feed.wait()
-                try:
-                    changes = await self._feed.take()
-                except WatchGapError as gap:
-                    _log.info("%s is read again: %s", self._of.what, gap)
-                    await self._feed.skip(None)
-                    self._show(await self._load(None))
-                else:
-                    for _, together in groupby(changes, change_index):
-                        self._show(list(together))
-                self._version = self._feed.version
-                self._ask_conditions()
-        except CopycatError as error:
-            return error
+            changes = await self._feed.take()
+        except WatchGapError as gap:
+            _log.info("%s is read again: %s", self._what, gap)
+            await self._feed.skip(None)
+            self._show(await self._load(None))
+        else:
+            for _, together in groupby(changes, change_index):
+                self._show(list(together))
+        self._version = self._feed.version
 
     async def _load(self, timeout: Timeout) -> list[Change]:
         """Read the map, while others write. Returns what is different here, all of one index."""
         while True:
-            fresh = {key: value async for key, value in self._of.items(timeout)}
+            fresh = {key: value async for key, value in walk(partial(self._page, timeout), self._of.pairs)}
             try:
                 await self._lay_over(fresh, timeout)
                 break
             except WatchGapError as gap:
-                _log.info("%s is read once more: %s", self._of.what, gap)
+                _log.info("%s is read once more: %s", self._what, gap)
                 await self._feed.skip(timeout)
         here = {key: self._of.encode_value(value) for key, (_, value) in self._entries.items()}
         self._unreadable.clear()
         index = self._feed.version
         gone = [(index, key, old, None) for key, old in here.items() if key not in fresh]
         return [*gone, *((index, key, here.get(key), new) for key, new in fresh.items() if here.get(key) != new)]
+
+    def _page(self, timeout: Timeout, after: bytes) -> Future[list[Any]]:
+        level = ConsistencyLevel.SERIALIZABLE
+        return self._handle.query(*self._of.ask(after), consistency=level, timeout=timeout, what="mirror")
 
     async def _lay_over(self, fresh: dict[bytes, bytes], timeout: Timeout) -> None:
         """Apply the changes since, so that what was read is of one moment."""
@@ -301,8 +186,11 @@ class MapMirror(Mapping[K, V]):
             told = self._take_on(changes)
             self._version = changes[0][0]
             if told:
-                self._listeners.notify(told)
+                self._tell(told)
             self._ask_conditions()
+
+    def _tell(self, changes: "list[MapChange[K, V]]") -> None:
+        self._listeners.notify(changes)
 
     def _take_on(self, changes: list[Change]) -> "list[MapChange[K, V]]":
         """Other threads may be reading: they never see a part of a step."""
@@ -326,19 +214,34 @@ class MapMirror(Mapping[K, V]):
         del replaced
         return [change for _, change in read]
 
-    def _end(self, following: asyncio.Task[CopycatError]) -> None:
-        why: CopycatError = ClosedError(f"{self._of.what} is closed")
-        if not following.cancelled() and following.exception() is None:
-            why = following.result()
-        self._stop_showing(why)
 
-    def _stop_showing(self, why: CopycatError) -> None:
-        """Reading raises this from now on."""
-        self._why_over = why
-        self._feed.close()
-        for future in self._waiting:
-            if not future.done():
-                future.set_exception(why)
+class MapMirror(EntriesMirror[K, V], Mapping[K, V]):
+    """A live copy of a map, or of the keys with a prefix: a Mapping, for the body of its `async with`.
+
+    It shows the map as it was at one log index, `version`: some milliseconds ago, or when there was contact with the
+    cluster last. Each iteration shows one moment. When it cannot continue, as when the map was deleted, reading raises
+    why, as it raises ClosedError after the body. Whose user may not read the map any more gets PermissionDeniedError or
+    UnknownResourceError, and the copy again some seconds after the right is back.
+
+    An entry that this handle cannot read is left out, and logged; asking for its key raises DecodeError.
+    """
+
+    def __getitem__(self, key: K) -> V:
+        encoded = self._of.encode_key(key)
+        entry = self._checked().get(encoded)
+        if entry is not None:
+            return entry[1]
+        if encoded in self._unreadable:
+            raise DecodeError(f"{self._what}: the value of key {key!r} is of another type; the log says which")
+        raise KeyError(key)
+
+    def items(self) -> ItemsView[K, V]:
+        """The pairs of keys and values."""
+        return _Items(self)
+
+    def values(self) -> ValuesView[V]:
+        """The values."""
+        return _Values(self)
 
 
 class _Items(ItemsView[K, V]):
@@ -387,23 +290,14 @@ class MirroredResource(Resource, Generic[K, V]):
         on_change: Callable[[list[MapChange[K, V]]], object] | None,
     ) -> MapMirror[K, V]:
         """ask: builds the question for the page after a key, with keys and values in turn."""
-
-        def items(timeout: Timeout) -> AsyncIterator[tuple[bytes, bytes]]:
-            level = ConsistencyLevel.SERIALIZABLE
-            return walk(
-                lambda after: self.query(*ask(after), consistency=level, timeout=timeout, what="mirror"),
-                lambda page: zip(page[::2], page[1::2], strict=True),
-            )
-
-        of: MirroredMap[K, V] = MirroredMap(
-            what=f"mirror of {self.path!r}",
+        of: Mirrored[K, V] = Mirrored(
+            handle=self,
             feed=self._feed(encode_prefix(self._key, prefix)),
-            items=items,
+            ask=ask,
+            pairs=lambda page: zip(page[::2], page[1::2], strict=True),
             read=self._change,
             encode_key=self._key,
             encode_value=self._value,
-            tasks=self._callbacks,
-            timeout=self.default_timeout,
         )
         return MapMirror(of, on_change)
 

@@ -7,7 +7,7 @@ One that is added or removed meanwhile comes once at most.
 """
 
 from asyncio import Future
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Generator, Iterable
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -80,6 +80,7 @@ def question(
     start: Any,
     stop: Any,
     reverse: bool | None,
+    ordered: bool,
 ) -> Callable[[bytes], tuple[Any, ...]]:
     """Build the question for the page after a key: the query's id, then the arguments that say of which keys.
 
@@ -90,7 +91,9 @@ def question(
     """
     begin = encode_prefix(encode_key, prefix)
     pages, ranges = operations
-    if start is None and stop is None and reverse is None:
+    if ordered.__class__ is not bool:
+        raise ConfigurationError(f"ordered is True or False, not {ordered!r}")
+    if start is None and stop is None and reverse is None and not ordered:
         return lambda after: (pages, begin, after)
     if reverse is not None and reverse.__class__ is not bool:
         raise ConfigurationError(f"reverse is True or False, not {reverse!r}")
@@ -101,10 +104,38 @@ def question(
     return lambda after: (ranges, begin, low, high, after, bool(reverse))
 
 
-async def walk(
-    ask: Callable[[bytes], Future[list[Any]]], read: Callable[[list[bytes]], Iterable[T]]
-) -> AsyncIterator[T]:
+class Listing(AsyncIterator[T]):
+    """Keys, values or members, read a page at a time: `async for key in users.keys()`. `await users.keys()` makes a
+    list of them."""
+
+    def __init__(self, items: AsyncGenerator[T, None]) -> None:
+        self._items = items
+
+    def __aiter__(self) -> AsyncIterator[T]:
+        return self._items
+
+    def __anext__(self) -> Awaitable[T]:
+        return self._items.__anext__()
+
+    def __await__(self) -> Generator[Any, None, list[T]]:
+        return self._all().__await__()
+
+    async def _all(self) -> list[T]:
+        return [item async for item in self._items]
+
+    async def aclose(self) -> None:
+        """Read no more, as with an asynchronous generator."""
+        await self._items.aclose()
+
+
+def walk(ask: Callable[[bytes], Future[list[Any]]], read: Callable[[list[bytes]], Iterable[T]]) -> Listing[T]:
     """Every item of every page. `ask` starts the query for what follows a key, `read` makes items of its answer."""
+    return Listing(_walk(ask, read))
+
+
+async def _walk(
+    ask: Callable[[bytes], Future[list[Any]]], read: Callable[[list[bytes]], Iterable[T]]
+) -> AsyncGenerator[T, None]:
     after: bytes | None = b""
     while after is not None:
         after, *page = await ask(after)

@@ -20,6 +20,8 @@ index seen. The client first forgets the event, and *then* asks. So starting, co
 and a slow reader are all one case. Changes are missed only if the servers no longer have them, and then they say so.
 Any server answers. None answers from before what this client has seen, and an event of a change counts as seen.
 
+A `Mirror` keeps a copy of a resource up to date in the same way.
+
 All members must publish alike. So nothing is published until the log says that every member has the class with these
 events, by which it also has the commands of watchers.
 
@@ -35,7 +37,17 @@ from operator import itemgetter
 from types import TracebackType
 from typing import Any, Final, Generic, Protocol, Self, TypeVar, get_args, overload
 
-from copycat.errors import ConfigurationError, CopycatError, DecodeError, Outcome, UsageError, WatchGapError
+from copycat.errors import (
+    ClosedError,
+    ConfigurationError,
+    CopycatError,
+    DecodeError,
+    Outcome,
+    PermissionDeniedError,
+    UnknownResourceError,
+    UsageError,
+    WatchGapError,
+)
 from copycat.raft.protocol.operations import RESERVED, Command, ConsistencyLevel, Query, resolved, type_arguments
 from copycat.raft.protocol.rights import NO_RIGHT, Right
 from copycat.raft.protocol.state_machine import (
@@ -52,7 +64,8 @@ from copycat.resource.resource import Resource, Timeout
 from copycat.resource.state import NOW, Audience, Change, ChangeHistory, rows, section
 from copycat.resource.subscription import OnEnd, OnGap, Subscription
 from copycat.util.first_guesses import formerly
-from copycat.util.listeners import Listener
+from copycat.util.listeners import Listener, Listeners
+from copycat.util.tasks import fail
 
 T = TypeVar("T")
 
@@ -457,7 +470,7 @@ class ChangeWatch(AsyncIterator[list[T]], Generic[T]):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await self.aclose()
+        await self.close()
 
     @property
     def version(self) -> int | None:
@@ -491,7 +504,7 @@ class ChangeWatch(AsyncIterator[list[T]], Generic[T]):
         finally:
             self._step = None
 
-    async def aclose(self) -> None:
+    async def close(self) -> None:
         """Stop watching; idempotent. A loop that waits for changes in another task ends. A watch to which nothing
         refers any more is closed as well."""
         self._is_closed = True
@@ -499,6 +512,10 @@ class ChangeWatch(AsyncIterator[list[T]], Generic[T]):
             await self._pages.aclose()
         else:
             self._step.reschedule(asyncio.get_running_loop().time())
+
+    async def aclose(self) -> None:
+        """The same as `close`, by the name that `contextlib.aclosing` calls."""
+        await self.close()
 
 
 def check_version(after: int | None) -> int | None:
@@ -528,3 +545,141 @@ async def follow(feed: Feed, after: int | None) -> AsyncGenerator[Page, None]:
             await feed.wait()
     finally:
         feed.close()
+
+
+# -- live copies -------------------------------------------------------------------------------------------------------
+
+
+UNSEEN: Final = (PermissionDeniedError, UnknownResourceError)
+"""Raised to who may not read a resource, perhaps for a while. Without any right, it looks as if it was deleted."""
+
+
+class Mirror:
+    """The base of live copies: a task keeps one up to date in the body of its `async with`, and programs wait for what
+    it shows. Subclasses have the contents, which any thread may read."""
+
+    def __init__(self, handle: Resource, feed: Feed, on_change: Callable[[Any], object] | None) -> None:
+        self._handle = handle
+        self._what = f"mirror of {handle.path!r}"
+        self._feed = feed
+        self._listeners: Listeners[Any] = Listeners(f"changes of {self._what}", tasks=handle._callbacks)
+        if on_change is not None:
+            self._listeners.add(on_change)
+        self._waiting: dict[Future[None], Callable[[], bool]] = {}
+        self._following: asyncio.Task[CopycatError] | None = None
+        self._why_over: CopycatError | None = ClosedError(f"{self._what} is read in the body of its `async with`")
+
+    async def _begin(self, timeout: Timeout, *, is_first: bool) -> None:
+        """Open the feed, and show what there is. is_first: whether listeners are not to hear of it."""
+        raise NotImplementedError
+
+    async def _advance(self) -> None:
+        """Show what is new."""
+        raise NotImplementedError
+
+    def _require_shown(self) -> None:
+        if self._why_over is not None:
+            raise self._why_over.with_traceback(None)  # which would grow with each reading
+
+    # -- waiting -------------------------------------------------------------------------------------------------------
+
+    async def _wait(self, condition: Callable[[], bool], timeout: float | None, what: str) -> None:
+        self._require_shown()
+        if condition():
+            return
+        future: Future[None] = asyncio.get_running_loop().create_future()
+        self._waiting[future] = condition
+        limit = asyncio.timeout(timeout)
+        try:
+            async with limit:
+                await future
+        except TimeoutError:
+            if not limit.expired():
+                raise  # the condition has
+            raise self._handle._late_error(f"{self._what} did not come to {what} within {timeout} s") from None
+        finally:
+            del self._waiting[future]
+
+    def _ask_conditions(self) -> None:
+        for future, condition in tuple(self._waiting.items()):
+            if future.done():
+                continue
+            try:
+                if condition():
+                    future.set_result(None)
+            except BaseException as error:
+                fail(future, error)
+
+    # -- following -----------------------------------------------------------------------------------------------------
+
+    async def __aenter__(self) -> Self:
+        if self._following is not None:
+            raise UsageError(f"{self._what} was entered before: make another")
+        try:
+            await self._begin(..., is_first=True)
+            self._following = self._handle._callbacks.start(self._follow(), name="mirror")
+        except BaseException:
+            self._stop_showing(ClosedError(f"{self._what} could not begin"))
+            raise
+        self._following.add_done_callback(self._end)  # also when it is cancelled before it has begun
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()
+        if self._following is not None:
+            await asyncio.wait([self._following])
+
+    def close(self) -> None:
+        """Stop following, as when the body is left; idempotent."""
+        if self._following is not None:
+            self._following.cancel()
+
+    async def _follow(self) -> CopycatError:
+        """Returns why it does not go on."""
+        while True:
+            why = await self._follow_while_seen()
+            if not isinstance(why, UNSEEN):
+                return why
+            self._stop_showing(why)
+            try:
+                await self._return()
+            except CopycatError as error:
+                return error
+
+    async def _return(self) -> None:
+        """Continue with the resource as it is, once it can be seen again."""
+        while True:
+            await asyncio.sleep(IDLE_SECONDS)
+            try:
+                await self._feed.now(None)  # a question, which leaves nothing in the log
+                await self._begin(None, is_first=False)
+            except UNSEEN:
+                self._feed.close()
+                continue
+            self._ask_conditions()
+            return
+
+    async def _follow_while_seen(self) -> CopycatError:
+        try:
+            while True:
+                await self._feed.wait()
+                await self._advance()
+                self._ask_conditions()
+        except CopycatError as error:
+            return error
+
+    def _end(self, following: asyncio.Task[CopycatError]) -> None:
+        why: CopycatError = ClosedError(f"{self._what} is closed")
+        if not following.cancelled() and following.exception() is None:
+            why = following.result()
+        self._stop_showing(why)
+
+    def _stop_showing(self, why: CopycatError) -> None:
+        """Reading raises this from now on."""
+        self._why_over = why
+        self._feed.close()
+        for future in self._waiting:
+            if not future.done():
+                future.set_exception(why)

@@ -1,0 +1,136 @@
+"""A mirror of a value shows what was written, never goes back, and is the value in the end."""
+
+import asyncio
+import random
+from typing import Any
+
+import pytest
+
+from copycat import blocking
+from copycat.atomic import DistributedAtomicValue
+from copycat.errors import ClosedError, DecodeError, PermissionDeniedError, QueryTimeoutError, UnknownResourceError
+from copycat.resource import event_stream
+from tests.coordination.support import client, handles, turns
+from tests.resource.harness import Replicas
+
+
+@pytest.fixture
+def replicas() -> Replicas:
+    return Replicas(DistributedAtomicValue, count=2)
+
+
+@pytest.fixture
+async def values(replicas: Replicas) -> list[DistributedAtomicValue[Any]]:
+    """Two programs on one value: one has a mirror, one writes."""
+    return await handles(replicas, DistributedAtomicValue, 2)
+
+
+async def test_it_follows_writes_removals_and_time(
+    replicas: Replicas, values: list[DistributedAtomicValue[Any]]
+) -> None:
+    reader, writer = values
+    told: list[Any] = []
+    await writer.set(1)
+
+    async with reader.mirror(on_change=lambda value: told.append((value, local.value))) as local:
+        assert local.value == 1
+        for value in (0, None, 2):
+            await writer.set(value)
+            await local.wait_for(lambda found, value=value: found == value)
+        await writer.set(3, ttl=1)
+        await local.reached()
+        assert local.value == 3
+        replicas.advance(1.5)
+        await local.wait_for(lambda found: found is None)
+        with pytest.raises(QueryTimeoutError):
+            await local.wait_for(bool, timeout=0)
+
+    assert told == [(value, value) for value in (0, None, 2, 3, None)]
+    with pytest.raises(ClosedError):
+        _ = local.value
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_it_never_goes_back_and_catches_up_after_lost_sessions(
+    values: list[DistributedAtomicValue[Any]], seed: int
+) -> None:
+    reader, writer = values
+    chooser, told = random.Random(seed), list[Any]()
+
+    async with reader.mirror(on_change=told.append) as local:
+        for number in range(1, 101):
+            if chooser.random() < 0.1:
+                client(reader).expire()
+            written = writer.set(number)
+            await turns(chooser.randrange(4))
+            if chooser.random() < 0.2:
+                await written
+                await local.reached()
+                assert local.value == number
+        await local.wait_for(lambda found: found == 100, timeout=5)  # which is before it would ask by itself
+
+    assert len(told) >= 20
+    assert told == sorted(set(told))
+
+
+async def test_a_value_of_another_type_is_an_error_until_the_next(
+    replicas: Replicas, values: list[DistributedAtomicValue[Any]]
+) -> None:
+    (strict,) = await handles(replicas, DistributedAtomicValue[int], 1)
+    told: list[Any] = []
+
+    async with strict.mirror(on_change=told.append) as local:
+        await values[1].set("one")
+        await turns()
+        with pytest.raises(DecodeError):
+            _ = local.value
+        await values[1].set(2)
+        await turns()
+        assert (local.value, told) == (2, [2])
+
+
+async def test_listeners_and_mirrors_of_one_handle_end_one_by_one(values: list[DistributedAtomicValue[Any]]) -> None:
+    reader, writer = values
+    async with reader.mirror() as local:
+        (await reader.on_change(print)).close()
+        async with reader.mirror():
+            pass
+        await writer.set(1)
+        await turns()
+        assert local.value == 1
+        await writer.delete()
+        with pytest.raises(UnknownResourceError):
+            await local.wait_for(lambda _: False)
+
+
+async def test_it_returns_with_the_right_to_read(
+    values: list[DistributedAtomicValue[Any]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(*_: object, **__: object) -> asyncio.Future[Any]:
+        raise PermissionDeniedError("ann has no right to read 'price'")
+
+    monkeypatch.setattr(event_stream, "IDLE_SECONDS", 0)
+    told: asyncio.Queue[Any] = asyncio.Queue()
+    async with values[0].mirror(on_change=told.put_nowait) as local:
+        with monkeypatch.context() as revoked:
+            revoked.setattr(values[0], "query", refuse)
+            with pytest.raises(PermissionDeniedError):
+                await local.wait_for(lambda _: False)
+            await values[1].set(2)
+        assert (await told.get(), local.value) == (2, 2)
+
+
+def test_threads_have_copies_of_values_and_sets() -> None:
+    with blocking.open() as cc:
+        price = cc.create("price", blocking.DistributedAtomicValue[int])
+        banned = cc.create("banned", blocking.DistributedSet[str])
+        with price.mirror() as local, banned.mirror() as names:
+            price.set(3)
+            banned.add("ann")
+            local.wait_for(lambda found: found == 3)
+            local.reached()
+            names.wait_for(len)
+            names.reached()
+            assert (local.value, "ann" in names, names | {"bob"}) == (3, True, {"ann", "bob"})
+        with pytest.raises(ClosedError):
+            _ = local.value
