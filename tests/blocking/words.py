@@ -48,6 +48,7 @@ WORDS = {
     "fence=term.epoch) await asyncio.sleep(60)": "def lead(term: Term) -> None:\n"
     "        while not term.wait(60):  # True once the leadership is lost\n"
     "            report(fence=term.epoch)",
+    " `await` makes a list of them.": "",
     "async ": "",
     "await ": "",
 }

@@ -450,9 +450,6 @@ class ChangeWatch(AsyncIterator[list[T]], Generic[T]):
     It begins with the first step, or with `async with`, whose body misses no change from its beginning on.
     """
 
-    steps: Steps[T]
-    pages: "AsyncGenerator[Page, None]"
-
     def __init__(self, feed: Feed, after: int | None, read: Callable[[Change], T]) -> None:
         self._steps = Steps(after, read)
         self._pages = follow(feed, after)
