@@ -6,14 +6,14 @@ After the last mishap all is mended. Then one member alone must lead, and client
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any, Final, TypeVar
 
 from copycat.client import CopycatClient
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLock
-from copycat.errors import CopycatError, InvariantError
+from copycat.errors import CopycatError, InvariantError, NoLeaderError
 from copycat.io.storage.segment import SEGMENT_HEADER_BYTES
 from copycat.raft.core.member_lists import majority
 from copycat.raft.protocol.members import Change
@@ -56,9 +56,14 @@ MEETING_SECONDS = 2.0
 
 
 class MemberSteps(Trace):
-    """Numbers what members do, and lets mishaps happen to them."""
+    """Numbers what members do, and lets mishaps happen to them.
 
-    def __init__(self, cluster: SimulatedCluster, plan: Plan, outcome: PlanOutcome, left: int) -> None:
+    forgetful: gets the members that lose data, and whether each was the last leader then.
+    """
+
+    def __init__(
+        self, cluster: SimulatedCluster, plan: Plan, outcome: PlanOutcome, left: int, forgetful: dict[str, bool]
+    ) -> None:
         super().__init__()
         self.cluster = cluster
         self.outcome = outcome
@@ -67,6 +72,8 @@ class MemberSteps(Trace):
         self.copies = {name: node.copy() for name, node in cluster.nodes.items()}
         self.is_counting = True
         self.ends = 0.0  # when the last mishap does
+        self.forgetful = forgetful
+        self._emptied: set[str] = set()  # whose directory is not the one that the cluster knows
         self._offered: dict[str, Any] = {}
 
     def record(self, time: float, what: str, *facts: object, data: bytes = b"") -> None:
@@ -101,7 +108,10 @@ class MemberSteps(Trace):
 
     def _begin(self, kind: str, name: str) -> None:
         cluster, loop = self.cluster, self.cluster.loop
-        mend: Callable[[], object] = partial(cluster.start, name)
+        mend: Callable[[], object] = partial(self._start, name)
+        if kind in FORGETFUL:
+            leaders = cluster.invariants.leaders
+            self.forgetful[name] = self.forgetful.get(name, False) or leaders[max(leaders)] == name
         if kind in ("kill", "power", "away"):
             cluster.crash(name, power=kind == "power")
         elif kind == "pause":
@@ -113,10 +123,11 @@ class MemberSteps(Trace):
             mend = cluster.partition([name], [other for other in cluster.nodes if other != name], refusing=True)
         elif kind == "old":
             cluster.put_back(name, self.copies[name])
+            self._emptied.discard(name)
             mend = self._start_all
         elif kind == "empty":
             cluster.wipe(name)
-            mend = partial(self._start_anew, name)
+            self._emptied.add(name)
         else:
             cluster.crash(name)
             cluster.invariants.forget(name)
@@ -129,10 +140,11 @@ class MemberSteps(Trace):
         if host is not None and host.is_paused:  # it may have been killed since, or all mended
             self.cluster.resume(name)
 
-    def _start_anew(self, name: str) -> None:
-        """Start a member with an empty directory. Until the others tell it more, it may be a cluster of its own, whose
+    def _start(self, name: str) -> None:
+        """Start a member. With an empty directory it may be a cluster of its own until the others tell it more, whose
         log is another one."""
-        invariants, self.cluster.invariants = self.cluster.invariants, Invariants()
+        invariants = self.cluster.invariants
+        self.cluster.invariants = Invariants() if name in self._emptied else invariants
         self.cluster.start(name)
         self.cluster.invariants = invariants
 
@@ -254,6 +266,7 @@ def play(plan: Plan, left: int, _seen: dict[int, int] | None) -> PlanOutcome:
     """Run a workload with these mishaps."""
     outcome = PlanOutcome()
     size, happen = WORKLOADS[plan.workload]
+    forgetful: dict[str, bool] = {}
 
     async def scenario(cluster: SimulatedCluster) -> None:
         for name in "bc" if size == 1 else "":
@@ -261,7 +274,7 @@ def play(plan: Plan, left: int, _seen: dict[int, int] | None) -> PlanOutcome:
             await cluster.until(partial(_votes, cluster, name), CALM_SECONDS, f"the vote of {name}")
         clients = SteppedClients(cluster)
         writer = await clients.open("writer")
-        steps = cluster.trace = MemberSteps(cluster, plan, outcome, left)
+        steps = cluster.trace = MemberSteps(cluster, plan, outcome, left, forgetful)
         async with asyncio.timeout(WORK_SECONDS):
             await asyncio.gather(happen(cluster), clients.write(writer), clients.lock("near"), clients.lock("far"))
         steps.is_counting = False
@@ -276,15 +289,16 @@ def play(plan: Plan, left: int, _seen: dict[int, int] | None) -> PlanOutcome:
     except PlanError:
         raise
     except Exception as error:
-        is_still = isinstance(error, TimeoutError) or "waited" in str(error)
-        if not (is_still and may_stand_still(plan)):
+        is_still = isinstance(error, TimeoutError | NoLeaderError) or "waited" in str(error)
+        if not is_exception(forgetful, is_still=is_still):
             outcome.problem = f"{'34' if is_still else type(error).__name__}: {error}"
     return outcome
 
 
-def may_stand_still(plan: Plan) -> bool:
-    """Whether a majority has lost data: then no leader is elected until an operator decides."""
-    return len({each.member for each in plan.mishaps if each.kind in FORGETFUL}) >= majority(3)
+def is_exception(forgetful: Mapping[str, bool], *, is_still: bool) -> bool:
+    """Whether docs/topics/durability.md allows for what went wrong. If a majority has lost data, no leader is elected
+    until an operator decides. If the last leader is one of them, no other member may know what was lost."""
+    return len(forgetful) >= majority(3) and (is_still or any(forgetful.values()))
 
 
 async def _judge(cluster: SimulatedCluster, clients: SteppedClients) -> None:
