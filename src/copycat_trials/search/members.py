@@ -73,7 +73,7 @@ class MemberSteps(Trace):
         self.is_counting = True
         self.ends = 0.0  # when the last mishap does
         self.forgetful = forgetful
-        self._emptied: set[str] = set()  # whose directory is not the one that the cluster knows
+        self._emptied: dict[str, Invariants] = {}  # of members whose directory is not the one that the cluster knows
         self._offered: dict[str, Any] = {}
 
     def record(self, time: float, what: str, *facts: object, data: bytes = b"") -> None:
@@ -123,14 +123,14 @@ class MemberSteps(Trace):
             mend = cluster.partition([name], [other for other in cluster.nodes if other != name], refusing=True)
         elif kind == "old":
             cluster.put_back(name, self.copies[name])
-            self._emptied.discard(name)
+            self._emptied.pop(name, None)
             mend = self._start_all
         elif kind == "empty":
             cluster.wipe(name)
-            self._emptied.add(name)
+            self._emptied[name] = Invariants()
         else:
             cluster.crash(name)
-            cluster.invariants.forget(name)
+            self._emptied.get(name, cluster.invariants).forget(name)
             rot_last_record(cluster, name)
         self.ends = max(self.ends, loop.now + LASTS[kind])
         loop.call_at_true(loop.now + LASTS[kind], mend)
@@ -144,7 +144,7 @@ class MemberSteps(Trace):
         """Start a member. With an empty directory it may be a cluster of its own until the others tell it more, whose
         log is another one."""
         invariants = self.cluster.invariants
-        self.cluster.invariants = Invariants() if name in self._emptied else invariants
+        self.cluster.invariants = self._emptied.get(name, invariants)
         self.cluster.start(name)
         self.cluster.invariants = invariants
 
