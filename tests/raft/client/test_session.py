@@ -355,6 +355,7 @@ def test_an_end_while_no_leader_is_known_registers_when_one_is(client: Client) -
     ("frame", "why"),
     [
         (ended(End.UNKNOWN), UNKNOWN_SESSION),
+        (ended(End.UNKNOWN) + b"user/admin ended it", "user/admin ended it"),
         (ended(End.UNREGISTERED), "unregistered"),
         (rejected(1, Reason.UNKNOWN_SESSION, "long gone"), "long gone"),
         (rejected(1, Reason.UNKNOWN_SESSION), UNKNOWN_SESSION),

@@ -306,14 +306,16 @@ class ForeignCredentials:
 
     context: for the listener. Each new connection gets what the files held at the latest `look`, and nothing older: a
     CA that was taken out is trusted no more.
-    asks: callers need a certificate of one of the CAs there. protocols: what is spoken there, by the names of ALPN, the
-    preferred first; none: callers do not ask. ends_at: when the certificate ends, in seconds since 1970.
+    asks: callers need a certificate of one of the CAs there. insists: False lets in those who show none, too.
+    protocols: what is spoken there, by the names of ALPN, the preferred first; none: callers do not ask. ends_at: when
+    the certificate ends, in seconds since 1970.
 
     Raises ConfigurationError, saying what is wrong with the files.
     """
 
-    def __init__(self, path: Path, *, asks: bool = True, protocols: Sequence[str] = ()) -> None:
+    def __init__(self, path: Path, *, asks: bool = True, insists: bool = True, protocols: Sequence[str] = ()) -> None:
         self._asks = asks
+        self._asked = ssl.CERT_REQUIRED if insists else ssl.CERT_OPTIONAL
         self._protocols = protocols
         self.ends_at: int | None = None
         self._files = RenewedFiles(path, self._read)
@@ -323,7 +325,7 @@ class ForeignCredentials:
 
     def _new_context(self) -> ssl.SSLContext:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        context.verify_mode = ssl.CERT_REQUIRED if self._asks else ssl.CERT_NONE
+        context.verify_mode = self._asked if self._asks else ssl.CERT_NONE
         context.num_tickets = 0  # who resumes is not asked again
         context.options |= ssl.OP_NO_TICKET
         if self._protocols:

@@ -175,10 +175,15 @@ class Connector:
             return f"none of {', '.join(self._addresses)} has answered yet{doubt}"
         return "; ".join(f"{self._name(address)}: {reason}" for address, reason in sorted(self.tried.items()))
 
+    @property
+    def refusal(self) -> str:
+        """The reason why no server takes this client's certificate; "" if one does, or may."""
+        return str(self._refusal or "") if not self._untried and self.connection is None else ""
+
     def error(self, what: str) -> RetryableError:
         """`what` could not be done: no server takes this client's certificate, or there is none, or no leader."""
-        if self._refusal is not None and not self._untried and self.connection is None:
-            return ConnectError(f"{what}: {self._refusal}", tried=self.tried)  # a renewed certificate may be taken
+        if self.refusal:
+            return ConnectError(f"{what}: {self.refusal}", tried=self.tried)  # a renewed certificate may be taken
         advice = self._options.advice or f"Check the addresses, or run: copycat status {','.join(self._addresses)}"
         if self.heard:
             return NoLeaderError(f"{what}: no leader answered. {self.describe()}. {advice}")

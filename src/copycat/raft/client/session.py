@@ -513,7 +513,8 @@ class ClientSession:
             why = End(number).name.lower()
         except ValueError:
             raise ProtocolError(f"a session ended for reason {number}, which is unknown") from None
-        return self.end(UNKNOWN_SESSION if number == End.UNKNOWN else why)
+        told = frame[HEADER_ENDED.size :].decode("utf-8", "replace")  # by servers from 0.9 on, where they know
+        return self.end(told or (UNKNOWN_SESSION if number == End.UNKNOWN else why))
 
     def _on_answer(self, frame: bytes, now: float) -> list[SessionReport]:
         self.queries.answered(frame)
