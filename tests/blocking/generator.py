@@ -55,7 +55,6 @@ AUTHORS = {
     *("Resource.machine_class", "Resource.command", "Resource.query", "Resource.on_event", "Resource.subscription"),
     *("Resource.session", "Resource.default_timeout", "Resource.is_closed", "Resource.check_open"),
     *("Resource.submit", "Resource.decode", "Resource.decode_key"),
-    "DistributedQueue.finish",
 }
 """For those who write resources: what they write is awaited, and `waits` goes in front of it."""
 

@@ -16,9 +16,12 @@ PAIRS: list[tuple[Any, Any]] = [
     (copycat.Resource, blocking.Resource),
     *(
         (getattr(collections, name), getattr(blocking, name))
-        for name in ("DistributedCache", "DistributedMap", "DistributedSet", "MapMirror", "MapWatch")
+        for name in ("DistributedCache", "DistributedMap", "DistributedSet", "MapMirror", "MapWatch", "SetMirror")
     ),
-    *((getattr(atomic, name), getattr(blocking, name)) for name in ("DistributedAtomicValue", "DistributedCounter")),
+    *(
+        (getattr(atomic, name), getattr(blocking, name))
+        for name in ("DistributedAtomicValue", "DistributedCounter", "ValueMirror")
+    ),
     *(
         (getattr(coordination, name), getattr(blocking, name))
         for name in (

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from copycat.blocking.handle import Copycat, open
     from copycat.blocking.holding import BlockingScope, hold_all
     from copycat.blocking.iteration import MapWatch, SetWatch
-    from copycat.blocking.mirroring import MapMirror
+    from copycat.blocking.mirroring import MapMirror, SetMirror, ValueMirror
     from copycat.blocking.resource import Resource
     from copycat.blocking.team import Team
     from copycat.blocking.transaction import Transaction
@@ -70,11 +70,13 @@ else:  # a program loads what it uses
             "Resource": "copycat.blocking.resource",
             "Retry": "copycat.coordination",
             "SetChange": "copycat.collections",
+            "SetMirror": "copycat.blocking.mirroring",
             "SetWatch": "copycat.blocking.iteration",
             "Team": "copycat.blocking.team",
             "Term": "copycat.coordination",
             "Transaction": "copycat.blocking.transaction",
             "ValueChange": "copycat.atomic",
+            "ValueMirror": "copycat.blocking.mirroring",
             "hold_all": "copycat.blocking.holding",
             "open": "copycat.blocking.handle",
             "waits": "copycat.blocking.wrapper",
@@ -113,11 +115,13 @@ __all__ = [
     "Resource",
     "Retry",
     "SetChange",
+    "SetMirror",
     "SetWatch",
     "Team",
     "Term",
     "Transaction",
     "ValueChange",
+    "ValueMirror",
     "hold_all",
     "open",
     "waits",
