@@ -154,6 +154,7 @@ class IncomingFrames:
         self._members = MemberConnections()
         self._now_ms = now_ms
         self._clients: dict[Connection, ClientConnection] = {}
+        self._unaware: set[Connection] = set()  # of clients whose hello was answered before there was a cluster
 
     # -- greetings ---------------------------------------------------------------------------------------------------
 
@@ -274,6 +275,8 @@ class IncomingFrames:
         client = ClientConnection(self._route, connection, caller, takes_parts=takes_parts)
         self._clients[connection] = client
         connection.on_close.append(self._client_left)
+        if not self._server.identity.is_formed:
+            self._unaware.add(connection)
         if self._server.driver is not None:
             self._server.driver.requests.connected(client)
 
@@ -282,12 +285,20 @@ class IncomingFrames:
         self._note_heard()
 
     def _client_left(self, connection: Connection, _error: Exception | None) -> None:
+        self._unaware.discard(connection)
         client = self._clients.pop(connection, None)
         if client is not None and self._server.driver is not None:
             self._server.driver.requests.disconnected(client)
 
     def admit_early_callers(self, requests: ClientRequests) -> None:
-        """The cluster has formed: clients that came before are clients now."""
+        """The driver has started: clients that came before are clients now.
+
+        Those that came before the cluster formed must dial again, and learn its id: they may belong to another one.
+        """
+        for connection in [*self._unaware]:
+            del self._clients[connection]
+            connection.close()
+        self._unaware.clear()
         for client in self._clients.values():
             requests.connected(client)
 
