@@ -25,7 +25,7 @@ from copycat.io.storage.disk import (
 )
 from copycat.io.storage.locks import LOCK_FILE as LOCK_FILE
 from copycat.io.storage.locks import holder_of as holder_of
-from copycat.util.options import Buildable
+from copycat.util.options import Buildable, Range
 
 if TYPE_CHECKING:
     from copycat.io.storage.base import LogBase
@@ -53,6 +53,15 @@ is kept free. Commands that come too fast for that find the disk full, and wait.
 LOG_PARTS = 2 * FREE_PARTS
 """Of a small disk, a segment of the log and the log between two snapshots take a part each."""
 SNAPSHOT_LOG_SIZE_MAX = 64 * GIBIBYTE
+
+RANGES = {
+    "max_segment_size": Range(MEBIBYTE, GIBIBYTE, "bytes"),
+    "max_entry_size": Range(KIBIBYTE, 32 * MEBIBYTE, "bytes"),
+    "cache_size": Range(MEBIBYTE, 64 * GIBIBYTE, "bytes"),
+    "snapshot_log_size": Range(KIBIBYTE, SNAPSHOT_LOG_SIZE_MAX, "bytes"),
+    "free_space_min": Range(0, FREE_SPACE_MIN_MAX, "bytes"),
+}
+"""Of the sizes that a Storage takes, in Python and as flags."""
 
 
 class StorageLevel(enum.Enum):
@@ -105,11 +114,11 @@ class Storage(Buildable):
     ) -> None:
         if not isinstance(level, StorageLevel):
             raise ConfigurationError(f"level is {level!r}; it must be StorageLevel.DISK or StorageLevel.MEMORY")
-        _require_range("max_segment_size", max_segment_size, MEBIBYTE, GIBIBYTE)
-        _require_range("max_entry_size", max_entry_size, KIBIBYTE, 32 * MEBIBYTE)
-        _require_range("cache_size", cache_size, MEBIBYTE, 64 * GIBIBYTE)
-        _require_range("snapshot_log_size", snapshot_log_size, KIBIBYTE, SNAPSHOT_LOG_SIZE_MAX)
-        _require_range("free_space_min", free_space_min, 0, FREE_SPACE_MIN_MAX)
+        _require_range("max_segment_size", max_segment_size)
+        _require_range("max_entry_size", max_entry_size)
+        _require_range("cache_size", cache_size)
+        _require_range("snapshot_log_size", snapshot_log_size)
+        _require_range("free_space_min", free_space_min)
         if snapshot_interval is not None and not 1 <= snapshot_interval <= 366 * 86400:
             raise ConfigurationError(
                 f"snapshot_interval is {snapshot_interval!r}; it must be 1 second to 366 days, in seconds, or None"
@@ -291,7 +300,8 @@ def spare_bytes(free_space_wanted: int) -> int:
     return free_space_wanted // 4
 
 
-def _require_range(name: str, value: object, low: int, high: int) -> None:
+def _require_range(name: str, value: object) -> None:
+    low, high, *_ = RANGES[name]
     if not isinstance(value, int) or isinstance(value, bool) or not low <= value <= high:
         raise ConfigurationError(f"{name} is {value!r}; it must be an int from {low} to {high} bytes")
 
