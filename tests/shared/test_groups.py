@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+import copycat
 from copycat.errors import ConfigurationError
 from copycat.io.storage import locks
 from copycat.io.storage.disk import OsDisk
@@ -142,3 +143,9 @@ def test_the_directory_of_another_group_is_refused(tmp_path: Path) -> None:
 def test_what_names_no_group_is_refused(group: Any) -> None:
     with pytest.raises(ConfigurationError if type(group) in (str, int) else TypeError, match="group"):
         OsDisk(group)
+
+
+@pytest.mark.parametrize("target", ["data", "copycat://127.0.0.1:1"])
+def test_it_is_refused_where_no_directory_is_shared(target: str) -> None:
+    with pytest.raises(ConfigurationError, match="group= is for a"):
+        copycat.open(target, group=GROUP)

@@ -194,8 +194,8 @@ def _make_directory(name: str, within: int, mode: int = 0o700) -> None:
 
 
 def _make_for_group(name: str, within: int, owner: Owner, *, is_marked: bool = False) -> None:
-    """It gets its name last, as a file does: another user may come at the same moment. One that is marked is not empty,
-    so it is never replaced by that user's."""
+    """Make a directory that gets its name last, as a file does: another user may come at the same moment. One that is
+    marked is not empty, so it is never replaced by that user's."""
     with contextlib.suppress(FileNotFoundError):
         os.stat(name, dir_fd=within, follow_symlinks=False)
         return

@@ -1,0 +1,152 @@
+"""Users of one group share a directory, and others are refused. They are numbers: no account is made."""
+
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from copycat.shared.keeping import VARIABLE
+from tests.forked import Popen
+
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.slow,
+    pytest.mark.skipif(os.geteuid() != 0, reason="only root can be several users"),
+]
+
+SHOP, WEB, CELERY, STRANGER, ROOT = 54320, 54321, 54322, 54323, 0
+
+PROGRAM = """
+import os, sys, tempfile
+from copycat import blocking
+from copycat.blocking import DistributedCounter, DistributedLock
+from copycat.shared import keeper
+
+def open(directory=sys.argv[1], **options):
+    global cc
+    cc = blocking.open(directory, shared=True, session_timeout=3600, timeout=120, **options)
+
+def count():
+    return cc.create("count", DistributedCounter).add()
+
+def lock():
+    global held
+    held = cc.create("lock", DistributedLock).lock()
+
+with tempfile.TemporaryDirectory() as own:  # loads everything: root may have Python for itself
+    import grp, encodings.utf_8
+    open(own), count(), lock(), cc.close()
+user, *groups = map(int, sys.argv[2:])
+os.setgroups(groups), os.setgid(user), os.setuid(user), os.umask(0o077)
+for line in sys.stdin:
+    try:
+        print(eval(line), flush=True)
+    except Exception as error:
+        print(f"{type(error).__name__}: {error}", flush=True)
+"""
+
+
+class User:
+    """A process of that user."""
+
+    def __init__(self, data: Path, user: int) -> None:
+        command = [sys.executable, "-c", PROGRAM, str(data), str(user), *([] if user == STRANGER else [str(SHOP)])]
+        self.process = Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+
+    def begin(self, code: str) -> None:
+        print(code, file=self.process.stdin, flush=True)
+
+    def do(self, code: str) -> str:
+        self.begin(code)
+        assert self.process.stdout is not None
+        return str(self.process.stdout.readline().strip())
+
+    def kill(self) -> None:
+        self.process.kill()
+        self.process.wait()
+
+
+Start = Callable[[int], User]
+SHARE = f"open(group={SHOP})"
+
+
+@pytest.fixture
+def data() -> Iterator[Path]:
+    home = Path(tempfile.mkdtemp(dir="/tmp"))  # where others may go
+    home.chmod(0o777)
+    yield home / "data"
+    shutil.rmtree(home)
+
+
+@pytest.fixture
+def start(data: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
+    monkeypatch.setenv(VARIABLE, "0")
+
+    def start(user: int) -> User:
+        started = User(data, user)
+        ends.enter_context(started.process)
+        ends.callback(started.kill)
+        return started
+
+    with ExitStack() as ends:
+        yield start
+
+
+@pytest.mark.parametrize("maker", [WEB, ROOT, "an administrator"])
+def test_each_takes_over_from_the_other_and_frees_its_locks(maker: int | str, data: Path, start: Start) -> None:
+    if isinstance(maker, str):
+        data.mkdir()
+        os.chown(data, ROOT, SHOP)
+        data.chmod(0o770)
+    holder = start(WEB if isinstance(maker, str) else maker)
+    assert holder.do(f"{SHARE}, lock(), count()") == "(None, None, 1)"
+    for number, (user, opening) in enumerate([(CELERY, SHARE), (WEB, "open()"), (CELERY, "open()")], 1):
+        other = start(user)
+        assert other.do(f"{opening}, count()") == f"(None, {2 * number})"
+        holder.kill()
+        assert other.do("lock(), count()") == f"(None, {2 * number + 1})"
+        holder = other
+
+
+def test_a_private_directory_becomes_the_groups_while_it_is_in_use(start: Start) -> None:
+    web, celery = start(WEB), start(CELERY)
+    assert web.do("open(), lock(), count()") == "(None, None, 1)"
+    assert "each opens it with group=, its owner first" in celery.do(SHARE)
+    assert start(WEB).do(f"{SHARE}, cc.close()") == "(None, None)"
+    assert celery.do(f"{SHARE}, count()") == "(None, 2)"
+    web.kill()
+    assert celery.do("lock(), count()") == "(None, 3)"
+
+
+def test_the_keeper_of_one_serves_the_other_and_ends_with_it(data: Path, start: Start) -> None:
+    celery, keeper = start(CELERY), start(WEB)
+    assert celery.do(f"{SHARE}, count()") == "(None, 1)"
+    keeper.begin("keeper.main(sys.argv[1])")
+    while f"pid {keeper.process.pid} " not in (data / "lock").read_text():
+        assert keeper.process.poll() is None
+        time.sleep(0.01)
+    assert celery.do("count(), cc.close()") == "(2, None)"
+    assert keeper.process.wait() == 0
+    assert {path.stat().st_mode & 0o067 for path in data.rglob("*")} == {0o060}
+
+
+def test_a_third_user_is_refused(data: Path, start: Start) -> None:
+    assert start(WEB).do(SHARE) == "None"
+    stranger = start(STRANGER)
+    assert stranger.do(SHARE).startswith(f"ConfigurationError: user {STRANGER} is not in group {SHOP}")
+    for opening in ("open()", f"open(group={STRANGER})"):
+        assert stranger.do(opening).endswith(f"or add this user to its group, {SHOP}")
+    for name in os.listdir(data):
+        assert stranger.do(f"os.stat('{data}/{name}')").startswith("PermissionError")
+
+
+def test_without_it_a_user_of_the_same_group_is_refused(start: Start) -> None:
+    assert start(WEB).do("open()") == "None"
+    assert start(CELERY).do("open()").startswith("StorageError: cannot use")
