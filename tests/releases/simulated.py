@@ -64,7 +64,7 @@ class MixedCluster(SimulatedCluster):
             quiet_ms=self._quiet_ms,
         )
         begin, own = node.start, module("raft.protocol.members").Member
-        machines = module("replica").machines_for(
+        machines = module("shipped" if self._release.has("shipped") else "replica").machines_for(
             [module(f"{TRIALS}.workload.ledger").LedgerMachine, module(f"{TRIALS}.workload.slow_commands").SlowMachine]
         )
 
@@ -118,8 +118,19 @@ class OldClient:
         return getattr(self._of_release, name)
 
 
+class Unknown(set[int]):
+    """The sessions whose end some member has applied, for who sees no member: any may be among them."""
+
+    def __contains__(self, session: object) -> bool:
+        return True
+
+
 class Blind(Invariants):
     """Looks at no member."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.ended = Unknown()
 
     def observer(self, disk: FaultyDisk) -> Any:
         return None

@@ -10,7 +10,6 @@ import shutil
 from collections.abc import Mapping
 from functools import cache
 from pathlib import Path
-from pkgutil import resolve_name
 from typing import Any
 
 import griffe
@@ -29,6 +28,7 @@ from tests.test_project import logged_lines, unlogged
 PARTS = [
     *("RaftServer.belonging", "RaftServer.desk", "Transaction.__init__", "Team.__init__", "View.__init__"),
     *("DistributedLock.__aenter__", "DistributedLock.__aexit__", "Method.check", "DistributedLock.release"),
+    *("ResourceContext.turns", "ResourceContext.__init__", "Claimant.by_token"),
 ]
 """What no page and no docstring speaks of: parts of a running server, which have other names now; how Copycat makes
 what it hands to programs; an `async with` that only ever raised an error, as it does still; and the arguments of a
@@ -37,6 +37,8 @@ what it hands to programs; an `async with` that only ever raised an error, as it
 
 DERIVED = ["RaftConfig(heartbeat_ms=)", "RaftConfig(lease_ms=)", "copycat server --heartbeat default"]
 """What follows from the election timeout now, if it is not given, and is what it was for the usual one."""
+
+OWN_NUMBER = "copycat.raft.Status(release=)"
 
 
 def surface(source: Path, documented: Mapping[str, tuple[str, ...]] = DOCUMENTED) -> griffe.Module:
@@ -82,11 +84,18 @@ def breakages(old: griffe.Module, new: griffe.Module) -> list[str]:
 
 def is_out_of_sight(path: str) -> bool:
     """Whether a member of a class has another name now, and the objects of the class still answer to this one."""
-    owner, _, name = path.rpartition(".")
-    try:
-        return name in getattr(resolve_name(owner), "_former", ())
-    except (ImportError, AttributeError):  # the class itself is gone
-        return False
+    *_, owner, name = path.split(".")
+    return name in former_names().get(owner, ())
+
+
+@cache
+def former_names() -> dict[str, set[str]]:
+    """What documented classes and their bases answer to, by the name of the class: it may be in another module now."""
+    found: dict[str, set[str]] = {}
+    for _, thing in interface.documented():
+        for kind in getattr(thing, "__mro__", ()):
+            found.setdefault(kind.__name__, set()).update(getattr(kind, "_former", ()))
+    return found
 
 
 def is_left_out_now(found: griffe.Breakage) -> bool:
@@ -105,7 +114,8 @@ def changes(old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, tuple[A
 
 def is_free(fact: str) -> bool:
     """Whether a value may be another one now."""
-    return fact.removeprefix("copycat.raft.") in DERIVED or fact.partition("(")[0].endswith(tuple(PARTS))
+    is_derived = fact.removeprefix("copycat.raft.") in DERIVED
+    return is_derived or fact == OWN_NUMBER or fact.partition("(")[0].endswith(tuple(PARTS))
 
 
 @cache
