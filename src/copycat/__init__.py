@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from copycat.opening import open, open_all
     from copycat.raft.client.backup import Backup
     from copycat.raft.client.options import ClientState, ConnectionStrategy, Recovery, ServerSelection
-    from copycat.raft.protocol.health import Health
+    from copycat.raft.protocol.health import ClusterStatus, Health
     from copycat.raft.protocol.members import Member
     from copycat.raft.protocol.operations import Command, ConsistencyLevel, PersistenceMode, Query
     from copycat.raft.protocol.state_machine import Commit, Executor, Session, StateMachine
@@ -40,6 +40,7 @@ else:
         {
             "Backup": "copycat.raft.client.backup",
             "ClientState": "copycat.raft.client.options",
+            "ClusterStatus": "copycat.raft.protocol.health",
             "Command": "copycat.raft.protocol.operations",
             "Commit": "copycat.raft.protocol.state_machine",
             "ConnectionStrategy": "copycat.raft.client.options",
@@ -73,6 +74,7 @@ __version__ = RELEASE
 __all__ = [
     "Backup",
     "ClientState",
+    "ClusterStatus",
     "Command",
     "Commit",
     "ConnectionStrategy",

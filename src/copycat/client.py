@@ -1,12 +1,15 @@
 """A Copycat that holds no data, and connects to any server that answers."""
 
 from dataclasses import dataclass
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self, cast
 
 from copycat.handle import Copycat
 from copycat.raft.client.client import RaftClient
 from copycat.raft.client.options import ClientOptions
 from copycat.util.options import Buildable, takes
+
+if TYPE_CHECKING:
+    from copycat.raft.protocol.health import ClusterStatus
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,6 +43,6 @@ class CopycatClient(Copycat, Buildable):
         await self._session.open(self._timeout)
         return self
 
-    async def status(self) -> Any:
+    async def status(self) -> "ClusterStatus":
         """Ask how the cluster is. The first server that responds within the client's timeout answers."""
-        return await self._session.status(within=self._timeout)
+        return cast("ClusterStatus", await self._session.status(within=self._timeout))

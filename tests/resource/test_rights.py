@@ -380,7 +380,7 @@ def test_who_may_administer_whatever_the_mode(caller: str, may: bool) -> None:
     ("act", "arguments", "says"),
     [
         (Act.GRANT, ["ann", "bank", 0], "rights are one or more of READ"),
-        (Act.GRANT, ["ann", "bank", 64], "rights are one or more of READ"),
+        (Act.GRANT, ["ann", "bank", 1 << 20], "rights are one or more of READ"),
         (Act.GRANT, ["ann", "bank", Right.ADMINISTER], "holds for the whole cluster"),
         (Act.GRANT, ["ann", "x" * 513, 1], "a path is a text of at most 512 bytes"),
         (Act.GRANT, ["ann", 7, 1], "a path is a text"),

@@ -2,6 +2,7 @@
 
 import asyncio
 import operator
+import pickle
 import re
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -13,6 +14,7 @@ import pytest
 import copycat
 from copycat import atomic, blocking, collections, coordination
 from copycat.errors import CopycatError, ResourceTypeError
+from copycat.handle import CLASSES
 from copycat.resource.loading import resources_in
 from copycat.util.first_guesses import SIGNS, explained, formerly
 from tests.resource.harness import Replicas, connect
@@ -216,3 +218,14 @@ def test_a_keyword_that_is_not_taken_is_answered_with_those_that_are() -> None:
             call("ann", **{guess: 1})
     with pytest.raises(TypeError, match="has no len"):
         call(5)
+
+
+def test_every_shipped_type_is_known_by_its_class() -> None:
+    kinds = [kind for kind in SHIPPED if kind is not coordination.DistributedGroup]  # which is a map
+
+    assert {kind.machine_class().type_name: kind.__name__ for kind in kinds} == CLASSES
+
+
+async def test_a_copycat_is_not_pickled() -> None:
+    with pytest.raises(TypeError, match=r"write copycat\.open\(\.\.\.\) in each process"):
+        pickle.dumps(await connect(Replicas()))

@@ -41,8 +41,9 @@ SIGNS: Final = {
 def explain(kind: type[Any], instead: Mapping[str, str]) -> None:
     """Have the objects of a class explain what does not work with them.
 
-    instead: what to write, by name, by one of the SIGNS, or by a method and a keyword that it does not take, as
-    "put(ex=)". Those of the classes above it stay.
+    instead: what to write, by name, by one of the SIGNS, or by a method and an argument that it does not take,
+    as "get(block=)" or "delete(key)". That costs each call 0.15 µs, or 2 % of a put among many: after "blocking " it
+    is left to the class whose calls wait. Those of the classes above it stay.
     """
     known: dict[str, str] = {**getattr(kind, "_instead", {}), **instead}
     kind._instead = known
@@ -54,20 +55,22 @@ def explain(kind: type[Any], instead: Mapping[str, str]) -> None:
             setattr(kind, method, _refusal(sign, instead[sign]))
     if "len()" in instead:
         kind.__bool__ = _is_there
-    for method in {guess.partition("(")[0] for guess in instead if guess.endswith("=)")}:
+    for method in {
+        guess.partition("(")[0] for guess in instead if "(" in guess and guess not in SIGNS and " " not in guess
+    }:
         setattr(kind, method, explained(getattr(kind, method), instead))
 
 
 def explained(function: F, instead: Mapping[str, str] | None = None) -> F:
-    """Have a plain function answer a keyword that it does not take with what to write: as `instead` says, or with the
-    keywords that it has."""
+    """Have a plain function answer an argument that it does not take with what to write: as `instead` says, or with the
+    parameters that it has."""
 
     @wraps(function)
     def call(*given: Any, **named: Any) -> Any:
         try:
             return function(*given, **named)
         except TypeError:
-            if answer := _explain_keyword(function, named, instead or {}):
+            if answer := _explain_arguments(function, len(given), named, instead or {}):
                 raise TypeError(answer) from None
             raise
 
@@ -92,7 +95,7 @@ def formerly(*names: str, **renamed: str) -> Callable[[C], C]:
 def without_await(instead: Mapping[str, str]) -> dict[str, str]:
     """The same for a class whose calls wait."""
     return {
-        guess.removeprefix("async "): call.replace("await ", "").replace("async ", "")
+        guess.removeprefix("async ").removeprefix("blocking "): call.replace("await ", "").replace("async ", "")
         for guess, call in instead.items()
     }
 
@@ -108,12 +111,19 @@ def _explain_name(self: object, name: str) -> Any:
     raise AttributeError(f"{kind} has no {name!r}: write {call}")
 
 
-def _explain_keyword(function: Callable[..., Any], named: Iterable[str], instead: Mapping[str, str]) -> str | None:
-    """None: it takes all of these."""
+def _explain_arguments(
+    function: Callable[..., Any], count: int, named: Iterable[str], instead: Mapping[str, str]
+) -> str | None:
+    """count: of those without a keyword. None: there is nothing to add to what Python says."""
     from difflib import get_close_matches
     from inspect import signature
 
-    name, known = function.__name__, [each for each in signature(function).parameters if each != "self"]
+    name, parameters = function.__name__, signature(function).parameters
+    known = [each for each in parameters if each != "self"]
+    if count > sum(each.kind is not each.KEYWORD_ONLY for each in parameters.values()):
+        for guess, call in instead.items():
+            if guess.startswith(f"{name}(") and "=" not in guess:
+                return f"there is no {guess}: write {call}"
     for guess in named:
         if guess not in known:
             near = [f"{each}=" for each in get_close_matches(guess, known, n=1)]

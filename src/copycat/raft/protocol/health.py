@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, TypedDict
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,6 +47,75 @@ class Health:
             for each in status.get("problems", ())
         ]
         return cls(live=True, ready=why_not is None, why_not=why_not, problems=problems)
+
+
+class ProblemFields(TypedDict):
+    """A `Problem` as plain values."""
+
+    name: str
+    member: str
+    text: str
+    todo: str
+    runbook: str
+    since_ms: int
+    seems_over: bool
+
+
+class IncidentFields(TypedDict):
+    """Something that has happened, as plain values."""
+
+    time_ms: int
+    name: str
+    text: str
+    member: str
+
+
+class ClusterStatus(TypedDict):
+    """The dict of `Copycat.status`, with the fields of `copycat.raft.Status`.
+
+    Where permissions are on, users who may not administer get only `id`, `role`, `term` and `leader`. Servers of
+    earlier releases leave out the fields that they do not have.
+    """
+
+    id: str
+    release: str
+    role: str
+    term: int
+    leader: str | None
+    why_no_leader: str | None
+    cluster_id: str
+    members: dict[str, str]
+    passive: list[str]
+    unreachable: dict[str, str]
+    removed: list[str]
+    commit_index: int
+    applied_index: int
+    last_index: int
+    durable_index: int
+    first_index: int
+    snapshot_index: int
+    snapshot_ms: int
+    snapshot_problem: str | None
+    free_bytes: int | None
+    space_problem: str | None
+    memory_bytes: int | None
+    memory_problem: str | None
+    checked_index: int
+    check_problem: str | None
+    levels: dict[str, int]
+    levels_known: dict[str, int]
+    level_max: int
+    sessions: int
+    clients: int
+    flushes: dict[str, int]
+    protocol_errors: int
+    certificate_until: str | None
+    certificate_problem: str | None
+    connections_unnamed: int
+    failure: str | None
+    why_not_ready: str | None
+    problems: list[ProblemFields]
+    incidents: list[IncidentFields]
 
 
 def said_together(texts: Iterable[str]) -> str:
