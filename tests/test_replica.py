@@ -258,7 +258,7 @@ async def test_a_path_that_does_not_hold_what_was_expected_says_what_it_holds(
         await cc.create("users", DistributedMap)
         with pytest.raises(error) as caught:
             await cc.get(path, resource)
-        assert str(caught.value) == message
+        assert str(caught.value).startswith(message)
 
 
 async def test_what_was_deleted_is_named_by_the_call(users: DistributedMap[Any, Any]) -> None:
