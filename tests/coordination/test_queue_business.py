@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import copycat
-from copycat import Copycat, Transaction
+from copycat import Copycat, Transaction, errors
 from copycat.collections import DistributedMap
 from copycat.coordination import DeadItem, DistributedQueue, HeldItem, Retry
 from copycat.errors import (
@@ -347,3 +347,79 @@ async def test_until_every_member_has_all_this_it_is_refused_and_one_item_is_don
         await office.ship(jobs[:1])
 
     assert (await office.shipped.size(), await orders.size()) == (1, 1)
+
+
+# -- whose fault it is -------------------------------------------------------------------------------------------------
+
+DOWN, WRONG = ConnectionRefusedError(), ValueError()
+OUTAGES: list[Exception] = [
+    DOWN,
+    *(kind() for kind in (errors.NoLeaderError, errors.NoAnswerError, errors.ConnectError, errors.OverloadedError)),
+    *(kind() for kind in (errors.QueryUnansweredError, errors.CommandTimeoutError, errors.SessionExpiredError)),
+]
+FAULTS: list[Exception] = [
+    WRONG,
+    *(kind() for kind in (errors.LockTimeoutError, errors.AlreadyHeldError, errors.ConflictError, QueryTimeoutError)),
+    *(kind() for kind in (errors.ApplicationError, DecodeError, TimeoutError)),
+]
+FORMS: dict[str, Callable[[Exception], Exception]] = {
+    "alone": lambda error: error,
+    "in a group": lambda error: ExceptionGroup("tasks", [error, DOWN]),
+    "in a group of groups": lambda error: ExceptionGroup("tasks", [DOWN, ExceptionGroup("more", [error])]),
+}
+
+
+async def counts(queue: Mail, error: Exception, **options: Any) -> bool:
+    """Whether this error costs an item its only attempt."""
+    await queue.put("letter")
+    with suppress(type(error)):
+        async with queue.take(retry=Retry(attempts=1, **options)):
+            raise error
+    return bool([dead async for dead in queue.dead()])
+
+
+@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("error", OUTAGES + FAULTS, ids=lambda error: type(error).__name__)
+async def test_an_outage_is_not_the_fault_of_the_item(mail: list[Mail], error: Exception, form: str) -> None:
+    assert await counts(mail[0], FORMS[form](error)) is (error in FAULTS)
+
+
+@pytest.mark.parametrize(
+    ("blameless", "does_count"), [((ConnectionError, KeyError), False), ((OSError,), False), ((KeyError,), True)]
+)
+async def test_outages_of_the_cluster_are_blameless_where_connection_errors_are(
+    mail: list[Mail], blameless: Any, does_count: bool
+) -> None:
+    assert await counts(mail[0], errors.NoLeaderError(), blameless=blameless) is does_count
+
+
+async def out_of_contact(cc: Copycat, queue: Mail) -> None:
+    client(queue).lose()
+    await turns()
+    client(queue).resume()
+
+
+ENDS: dict[str, tuple[Callable[[Copycat, Mail], Awaitable[object]], int]] = {
+    "the cluster is away": (out_of_contact, 0),
+    "the handle is closed": (lambda cc, queue: queue.close(), 0),
+    "the client is closed": (lambda cc, queue: cc.close(), 0),
+    "the lease is over": (lambda cc, queue: asyncio.sleep(0), 1),
+}
+
+
+@pytest.mark.parametrize("end", ENDS)
+async def test_an_item_that_is_lost_has_had_an_attempt_only_if_it_took_too_long(
+    mail: list[Mail], replicas: Replicas, end: str
+) -> None:
+    cc = await connect(replicas)
+    queue = await cc.create(PATH, DistributedQueue)
+    await queue.put("letter")
+    bring_about, attempts = ENDS[end]
+    task = await working(queue, lease=0.001 if attempts else None)
+
+    await bring_about(cc, queue)
+    with pytest.raises(LockLostError):
+        await task
+    await turns()
+
+    assert [(each.item, each.attempts) for each in await mail[0].waiting()] == [("letter", attempts)]
