@@ -141,7 +141,7 @@ class DistributedTopic(Resource, Generic[M], machine=TopicMachine, instead=_INST
     def __init__(self, context: ResourceContext) -> None:
         super().__init__(context)
         self._type: Any = context.type_arguments[0] if context.type_arguments else Any
-        self._encode = context.serializer.stored_encoder(self._type)
+        self._encode = context.serializer.stored_encoder(self._type, f"{type(self).__name__} {self.path!r}")
         self._decode = context.serializer.value_decoder(self._type)
         self._messages = self.subscription(
             "messages",

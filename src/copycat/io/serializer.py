@@ -43,7 +43,7 @@ from copycat.io.registry import (
     type_name,
 )
 from copycat.io.resolvers import PrimitiveTypeResolver, StdlibTypeResolver
-from copycat.io.values import EncodingWithoutDefaults, StoredEncoding, ValueEncoding, encode_plain
+from copycat.io.values import Encoded, EncodingWithoutDefaults, StoredEncoding, ValueEncoding, encode_plain
 
 __all__ = [
     "ENCODING_VERSION",
@@ -78,19 +78,18 @@ COPY_COUNT_MAX: Final = 1024
 
 MADE_MAX: Final = 1000  # for programs that make types all the time
 
-F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
 W = TypeVar("W", bound=BufferWriter)
 
 
-def once_for_each_type(make: Callable[["Serializer", Any], F]) -> Callable[["Serializer", Any], F]:
+def once_for_each_type(make: Callable[["Serializer", Any], T]) -> Callable[["Serializer", Any], T]:
     """Makes a method answer with what it made for that type before: many handles then share it."""
 
     @wraps(make)
-    def find(serializer: "Serializer", type: Any) -> F:
+    def find(serializer: "Serializer", type: Any) -> T:
         made = serializer._made
         try:
-            found: F | None = made.get((make, type))
+            found: T | None = made.get((make, type))
         except TypeError:  # it cannot be looked up, as with a list in an Annotated
             return make(serializer, type)
         if found is None:
@@ -182,12 +181,19 @@ class Serializer:
             raise DecodeError(f"{key!r} is not {type_name(type)}")
         return key
 
-    @once_for_each_type
-    def key_encoder(self, type: Any) -> Callable[[Any], bytes]:
+    def key_encoder(self, type: Any, where: str = "") -> Callable[[Any], bytes]:
         """`encode_key`, for keys that are to be read as `type`.
 
-        What it returns also raises SerializationError for a key that `decode_key(data, type)` would refuse.
+        What it returns also raises SerializationError for a key that `decode_key(data, type)` would refuse. where:
+        begins the message of that, such as "DistributedMap 'users'".
         """
+        return self._key_encoder(type, where) if where else self._shared_key_encoder(type)
+
+    @once_for_each_type
+    def _shared_key_encoder(self, type: Any) -> Callable[[Any], bytes]:
+        return self._key_encoder(type, "")
+
+    def _key_encoder(self, type: Any, where: str) -> Callable[[Any], bytes]:
         if type is Any:
             return self.encode_key
         encode, registry, size_max = keys.encode_key, self._registry, keys.KEY_SIZE_BYTES_MAX
@@ -199,7 +205,7 @@ class Serializer:
             data = encode(key, registry)
             if key.__class__ is type or keys.is_of(key, type):
                 return data
-            raise _unreadable(f"{key!r} is not {type_name(type)}", type)
+            raise _unreadable(f"{key!r} is not {type_name(type)}", type, where)
 
         return encode_checked
 
@@ -271,6 +277,9 @@ class Serializer:
         What it returns also raises SerializationError for a value that `decode_value(data, type)` would refuse. To know
         it decodes, unless the value is of a built-in type and that is `type`.
         """
+        return self._value_encoder(type, "")
+
+    def _value_encoder(self, type: Any, where: str) -> Callable[[Any], bytes]:
         encode = self.encode_value if self.max_depth <= READABLE_DEPTH_MAX else self._encode_readable
         decode = self.decode_value
         if type is Any:
@@ -291,18 +300,40 @@ class Serializer:
             try:
                 decode(data, type)
             except DecodeError as error:
-                raise _unreadable(str(error), type) from error
+                raise _unreadable(str(error), type, where) from error
             return data
 
         return encode_checked
 
+    def stored_encoder(self, type: Any, where: str = "") -> Callable[[Any], bytes]:
+        """`value_encoder`, for what programs store. It warns once of each class whose objects come back as less.
+
+        where: as of `key_encoder`.
+        """
+        storing = self._storing(type)
+        return storing._value_encoder(type, where) if where else storing.value_encoder(type)
+
     @once_for_each_type
-    def stored_encoder(self, type: Any) -> Callable[[Any], bytes]:
-        """`value_encoder`, for what programs store. It warns once of each class whose objects come back as less."""
+    def _storing(self, type: Any) -> "Serializer":
         own = copy(self)
         own._made = {}
         own._values = StoredEncoding(self, self._registry, type)
-        return own.value_encoder(type)
+        return own
+
+    def _revised(self, type: Any, stored: bytes | None, value: T) -> T:
+        """Return what to give to a `stored_encoder` for a value that a program has made of `stored`.
+
+        That is the value itself, unless `stored` has fields that the classes of this program lack. They are kept.
+        """
+        if stored is None or value.__class__ in FLAT:
+            return value
+        try:
+            read = self.decode_value(stored, type)
+            data = self.stored_encoder(type)(value)
+        except SerializationError:  # it was of another type; or the encoder of the handle will say what is wrong
+            return value
+        kept = self._typed.keep_unknown(value, data, read, stored)
+        return value if kept == data else cast("T", Encoded(kept))
 
     def _encode_readable(self, value: object) -> bytes:
         data = self.encode_value(value)
@@ -502,10 +533,12 @@ def _members(value: dict[Any, Any] | list[Any]) -> Iterator[Any]:
     return iter(value.items() if isinstance(value, dict) else value)
 
 
-def _unreadable(why: str, type: Any) -> SerializationError:
-    return SerializationError(
-        f"{why}, so it could not be read again: write {type_name(type)}, or give the handle another type"
-    )
+def _unreadable(why: str, type: Any, where: str) -> SerializationError:
+    todo = f"write {type_name(type)}, or give the handle another type"
+    if "unions may not contain more than one dataclass" in why:  # says msgspec
+        why = f"{type_name(type)} has a union of dataclasses, and a stored value does not say which of them it is"
+        todo = "make them msgspec Structs with tag=True"
+    return SerializationError(f"{where}{': ' if where else ''}{why}, so it could not be read again: {todo}")
 
 
 # The serializer of the functions below. Nothing is registered with it, so that no module changes another's encoding.

@@ -51,6 +51,7 @@ from copycat.io.msgpack import (
     SIMPLE,
     TUPLE,
     array_header,
+    extension_of,
     is_deeper,
     is_flat,
     map_header,
@@ -315,6 +316,84 @@ class ValueEncoding:
             f"a value nested deeper than {self._serializer.max_depth}, or one that contains itself"
         )
 
+    # --- writing again ------------------------------------------------------------------------------------------------
+
+    def keep_unknown(self, value: Any, data: bytes, read: Any, stored: bytes) -> bytes:
+        """Add to `data`, the bytes of `value`, the fields that records have in `stored`, and lost when that was `read`.
+
+        Such a field stays with the record in the same place, if that is of the same class. It is never decoded.
+        """
+        kind = value.__class__
+        if kind is not read.__class__ or data == stored or not self._has_members(kind):
+            return data
+        body, was = self._body(data), self._body(stored)
+        if _is_map(body) and _is_map(was):
+            members = self._keep_in_map(value, self._pairs(body), read, self._pairs(was))
+            body = map_header(len(members)) + b"".join(chain.from_iterable(members.items()))
+        elif _is_array(body) and _is_array(was):
+            keep = self._keep_in_row if is_record(kind) else self._keep_in_list
+            parts = keep(value, self._parts(body), read, self._parts(was))
+            body = array_header(len(parts)) + b"".join(parts)
+        start, _, code = extension_of(data)
+        if code == REGISTERED:
+            body = array_header(2) + self._parts(data[start:])[0] + body
+        return encode_plain(msgspec.msgpack.Ext(code, body)) if start else body
+
+    def _has_members(self, kind: Any) -> bool:
+        """Whether its objects are written member by member, and in an order that is theirs."""
+        registration = self._registry.writer_of(kind)
+        if registration is not None and (registration.serializer is not None or is_serializable(kind)):
+            return False
+        return kind in (list, tuple, dict) or is_record(kind)
+
+    def _body(self, data: bytes) -> bytes:
+        """The array or map within a tuple, or a registered record; of others, the bytes themselves."""
+        start, _, code = extension_of(data)
+        return data[start:] if code == TUPLE else self._parts(data[start:])[1] if code == REGISTERED else data
+
+    def _parts(self, array: bytes) -> list[bytes]:
+        return [*map(bytes, self._decode_raw_list(array))]
+
+    def _pairs(self, data: bytes) -> dict[bytes, bytes]:
+        parts = self._parts(_as_array(data))
+        return dict(zip(parts[::2], parts[1::2], strict=True))
+
+    def _keep_in_map(
+        self, value: Any, now: dict[bytes, bytes], read: Any, was: dict[bytes, bytes]
+    ) -> dict[bytes, bytes]:
+        if value.__class__ is dict:
+            known = {name: (value[key], read[key]) for name, key in zip(now, value, strict=False) if key in read}
+        else:
+            fields = self._shape_of(value.__class__).fields
+            known = {encode_plain(name): (getattr(value, each), getattr(read, each)) for each, name in fields}
+            now |= {name: part for name, part in was.items() if name not in known and name not in now}
+        for name in known.keys() & now.keys() & was.keys():
+            now[name] = self.keep_unknown(known[name][0], now[name], known[name][1], was[name])
+        return now
+
+    def _keep_in_row(self, value: Any, now: list[bytes], read: Any, was: list[bytes]) -> list[bytes]:
+        """Keep them in a Struct that is `array_like`: what is unknown stands at its end."""
+        shape = self._shape_of(value.__class__)
+        for place, get in zip(range(len(shape.tag), min(len(now), len(was))), shape.getters, strict=False):
+            now[place] = self.keep_unknown(get(value), now[place], get(read), was[place])
+        return now + was[len(now) :]
+
+    def _keep_in_list(self, value: Any, now: list[bytes], read: Any, was: list[bytes]) -> list[bytes]:
+        """A member that has not changed is found wherever it is now. One that has is known by its position, unless the
+        list is shorter than it was: then it might get what belonged to another."""
+        if len(read) != len(was) or is_flat(read):
+            return now
+        places: dict[bytes, list[int]] = {}
+        for place in reversed(range(len(read))):
+            places.setdefault(self.encode(read[place]), []).append(place)
+        origins = [places[part].pop() if places.get(part) else None for part in now]
+        changed = {*chain.from_iterable(places.values())} if len(now) >= len(was) else set()
+        for place, found in enumerate(origins):
+            origin = place if found is None and place in changed else found
+            if origin is not None:
+                now[place] = self.keep_unknown(value[place], now[place], read[origin], was[origin])
+        return now
+
     # --- writing later ------------------------------------------------------------------------------------------------
 
     def copied(self, members: Any) -> Any:
@@ -467,11 +546,28 @@ class ValueEncoding:
 
 def _as_array(data: bytes) -> bytes:
     """Turn a MessagePack map into the array of its keys and values. Raises ValueError for what is no map."""
-    size = {0xDE: 3, 0xDF: 5}.get(data[0], 1)
-    if size == 1 and data[0] & 0xF0 != 0x80:
+    if not _is_map(data):
         raise ValueError("it is no map")
+    size = {0xDE: 3, 0xDF: 5}.get(data[0], 1)
     count = data[0] & 0x0F if size == 1 else int.from_bytes(data[1:size], "big")
     return array_header(2 * count) + data[size:]
+
+
+def _is_map(data: bytes) -> bool:
+    return data[0] & 0xF0 == 0x80 or data[0] in (0xDE, 0xDF)
+
+
+def _is_array(data: bytes) -> bool:
+    return data[0] & 0xF0 == 0x90 or data[0] in (0xDC, 0xDD)
+
+
+class Encoded:
+    """The bytes of a value, which a `StoredEncoding` takes as they are."""
+
+    __slots__ = ("data",)
+
+    def __init__(self, data: bytes) -> None:
+        self.data = data
 
 
 class StoredEncoding(ValueEncoding):
@@ -481,6 +577,9 @@ class StoredEncoding(ValueEncoding):
         super().__init__(serializer, registry)
         self._type = type
         self._named = _records_in(type)
+
+    def encode(self, value: Any) -> bytes:
+        return value.data if value.__class__ is Encoded else ValueEncoding.encode(self, value)
 
     def _meet(self, kind: Any) -> None:
         if self._named is None or kind in self._named or self._registry.writer_of(kind) is not None:
