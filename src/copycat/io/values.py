@@ -488,13 +488,16 @@ class ValueEncoding:
             if isinstance(kind, type) and isinstance(value, kind) and not isinstance(value, int):
                 return value
             return msgspec.convert(value, kind, builtin_types=_BUILT_IN_TYPES, dec_hook=_as_instance)
-        except Exception as error:
+        except msgspec.ValidationError as error:
             # msgspec makes Enums from values but does not take members, so it gets those.
             try:
                 lowered = _lowered(value)
                 return msgspec.convert(lowered, kind, builtin_types=_BUILT_IN_TYPES, dec_hook=_as_instance)
-            except Exception:
-                raise DecodeError(f"the value is not {type_name(kind)}: {error}") from error
+            except Exception as again:  # which may be that of a signal handler, and must not get lost
+                cause = error if isinstance(again, msgspec.ValidationError) else again
+                raise DecodeError(f"the value is not {type_name(kind)}: {error}") from cause
+        except Exception as error:
+            raise DecodeError(f"the value is not {type_name(kind)}: {error}") from error
 
     def _extension(self, code: int, data: memoryview) -> Any:
         if code == TUPLE:
