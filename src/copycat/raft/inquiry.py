@@ -24,7 +24,7 @@ from copycat.errors import (
     NotYetSupportedError,
     PermissionDeniedError,
     ProtocolError,
-    QueryTimeoutError,
+    QueryUnansweredError,
 )
 from copycat.io.msgpack import UNREADABLE
 from copycat.io.transport.tcp import TcpTransport
@@ -134,7 +134,7 @@ async def _ask(transport: Transport, address: Address, question: bytes, tag: Tag
     except TimeoutError:
         if connection is None:
             raise DialError(address, f"no answer within {in_words(timeout)} s") from None
-        raise QueryTimeoutError(f"{address}: no answer within {in_words(timeout)} s") from None
+        raise QueryUnansweredError(f"{address}: no answer within {in_words(timeout)} s") from None
     finally:
         if connection is not None:
             connection.close()
