@@ -166,7 +166,8 @@ class Access:
         await self._do(Act.QUOTA, kind, str(name), *(each or 0 for each in numbers))
 
     async def quotas(self) -> list[Usage]:
-        """All quotas, and how much of each is used."""
+        """All quotas, and how much of each is used. A user who may not administer gets those that can refuse its calls:
+        its own, and those at, above and below the paths where it has a right."""
         found = await self._do(Act.QUOTAS)
         return [
             Usage(

@@ -21,14 +21,15 @@ from copycat.errors import (
     LockLostError,
     NotYetSupportedError,
     PermissionDeniedError,
+    UnknownResourceError,
 )
 from copycat.io.transport.transport import Principal, Role
 from copycat.raft.client.options import ClientState
 from copycat.raft.machine.access import AccessMachine
 from copycat.raft.protocol.entries import End
-from copycat.raft.protocol.levels import Level
+from copycat.raft.protocol.levels import OWN, Level
 from copycat.raft.protocol.operations import ConsistencyLevel
-from copycat.raft.protocol.rights import Caller
+from copycat.raft.protocol.rights import LATER_RIGHTS, Act, Caller, names_of
 from copycat.raft.protocol.wire import HEADER_ENDED, Tag
 from copycat.raft.server.incoming import caller_of
 from tests.io.transport.support import wait_until
@@ -36,6 +37,7 @@ from tests.raft.server import caller
 from tests.raft.server.clock import StoppableClock
 from tests.raft.server.test_reads import stop_while_fresh
 from tests.raft.server.users import ClusterOfUsers
+from tests.resource.rights import Users
 from tests.resource.test_rights_at_etcd import WAYS
 
 
@@ -192,7 +194,36 @@ async def test_a_new_leader_tells_those_whom_the_old_one_had_no_time_to_tell(clu
     await cluster.server(leader).transfer_leadership()
     await wait_until(lambda: cluster.leader() not in (None, leader))
     ann.send(caller.keep_alive(session, secret))
-    assert HEADER_ENDED.unpack(await ann.answer(Tag.ENDED)) == (Tag.ENDED, session, End.UNKNOWN)
+    why = b"user/ann has lost a right, or permissions were turned on"
+    assert await ann.answer(Tag.ENDED) == HEADER_ENDED.pack(Tag.ENDED, session, End.UNKNOWN) + why
+
+
+async def test_the_right_to_read_metrics_shows_no_resource_and_administers_nothing(cluster: ClusterOfUsers) -> None:
+    admin = await cluster.user("admin")
+    await admin.create("users", DistributedMap)
+    await admin.access.grant("prometheus", "", Right.METRICS)
+    await admin.access.set_mode("on")
+    prometheus = await cluster.user("prometheus")
+
+    assert not await prometheus.exists("users")
+    assert await prometheus.paths() == []
+    assert "problems" not in await prometheus.status()
+    with pytest.raises(UnknownResourceError):
+        await prometheus.get("users", DistributedMap)
+    with pytest.raises(PermissionDeniedError):
+        await prometheus.access.log()
+    with pytest.raises(ConfigurationError, match="the right metrics holds for the whole cluster"):
+        await admin.access.grant("prometheus", "users", Right.METRICS)
+
+
+@pytest.mark.parametrize("right", LATER_RIGHTS)
+async def test_a_later_right_cannot_be_granted_until_every_member_knows_it(right: Right) -> None:
+    for level, may in ((LATER_RIGHTS[right] - 1, False), (LATER_RIGHTS[right], True)):
+        assert (Users(levels={OWN: level}).administer(Act.GRANT, "ann", "", right).refusal is None) is may
+    async with ClusterOfUsers(1, level_max=LATER_RIGHTS[right] - 1) as cluster:
+        admin = await cluster.user("admin")
+        with pytest.raises(ConfigurationError, match=f"not every member knows the right {names_of(right)} yet"):
+            await admin.access.grant("ann", "", right | Right.READ)
 
 
 @pytest.mark.parametrize("way", WAYS)

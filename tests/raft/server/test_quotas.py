@@ -190,9 +190,31 @@ async def test_who_may_administer_sets_quotas_once_permissions_are_on(cluster: C
     await ann.access.set_quota(path="carts", entries=2)
     await admin.access.set_mode("on")
 
-    for call in (ann.access.set_quota(path="carts"), ann.access.quotas()):
-        with pytest.raises(PermissionDeniedError):
-            await call
+    with pytest.raises(PermissionDeniedError):
+        await ann.access.set_quota(path="carts")
+
+
+@pytest.mark.parametrize("mode", ["off", "watch", "on"])
+async def test_a_team_sees_the_quotas_that_can_refuse_its_calls(cluster: ClusterOfUsers, mode: str) -> None:
+    admin = await cluster.user("admin")
+    paths = ["", "bank", "shop", "shop/eu", "shop/eu/carts", "shop/europe", "shop/us"]
+    for path in paths:
+        await admin.access.set_quota(path=path, entries=100)
+    for name in ("ann", "bob"):
+        await admin.access.set_quota(user=name, sessions=5)
+    await admin.access.grant("ann", "shop/eu", Right.WRITE)
+    await admin.access.grant("bob", "", Right.METRICS)
+    await admin.access.grant("boss", "", Right.ADMINISTER)
+    await admin.access.set_mode(mode)
+    whole = [*paths, "ann", "bob"]
+    seen = {"ann": ["", "shop", "shop/eu", "shop/eu/carts", "ann"], "bob": ["bob"], "eve": [], "boss": whole}
+
+    for name, own in seen.items():
+        user = await cluster.user(name, to=cluster.others(await cluster.elected())[0])
+        found = await user.access.quotas()
+        assert [each.user or each.path for each in found] == (own if mode == "on" else whole), name
+        assert all(each.used.sessions == 1 for each in found if each.user == name)
+    assert (await admin.access.log()).refusals == []
 
 
 @pytest.mark.parametrize(

@@ -230,6 +230,7 @@ GIVING_BACK = {
     ("copycat.cache", "UNWATCH"),
     ("copycat.value", "UNLISTEN"),
     ("copycat.counter", "UNLISTEN"),
+    ("copycat.queue", "UNLISTEN"),
     ("copycat.topic", "UNLISTEN"),
     ("copycat.topic", "UNLISTEN_ABOUT"),
     ("copycat.etcd", "UNLISTEN"),
@@ -255,6 +256,7 @@ NEEDS = {
     "HOLDS": Right.LOCK,
     "WRITE": Right.READ | Right.WRITE,  # of a transaction, which is told what was there
     "DONE": Right.LOCK,
+    "DONE_ALL": Right.LOCK,
     "START": Right.LOCK,
     "PUT_BACK": Right.LOCK,
     "copycat.queue WRITE": Right.WRITE,  # which is told nothing of items

@@ -28,7 +28,9 @@ from copycat.raft.protocol.levels import Level
 from copycat.raft.protocol.operations import OperationFailure
 from copycat.raft.protocol.rights import (
     ETCD_PATH,
+    LATER_RIGHTS,
     OF_PATH,
+    OF_USER,
     ONLY_EVERYWHERE,
     QUOTAS_MAX,
     UNKNOWN_CALLER,
@@ -40,6 +42,7 @@ from copycat.raft.protocol.rights import (
     Right,
     checked_quota,
     full_name,
+    in_line,
     in_words,
     is_almighty,
     names_of,
@@ -54,6 +57,8 @@ Kind = tuple[int, int, int]
 
 KINDS_MAX: Final = 4096
 """So many kinds are remembered: a client may have any number of handles."""
+
+_AT_PATHS: Final = int(~Right.METRICS)
 
 
 class Target(Protocol):
@@ -85,13 +90,13 @@ class UserRights(Struct, eq=False):
     allowed: set[Kind] = set()
 
     def at(self, path: str) -> int:
-        """All rights that hold at the path."""
+        """All rights that hold at the path. That to read metrics holds at none: it must not show what is there."""
         grants = self.grants
         found, end = grants.get("", 0) | grants.get(path, 0), path.find("/")
         while end >= 0:
             found |= grants.get(path[:end], 0)
             end = path.find("/", end + 1)
-        return found
+        return found & _AT_PATHS
 
     def may(self, needed: int, path: str) -> bool:
         """Whether all these rights hold at the path. Where none is refused it is noted, and so."""
@@ -107,6 +112,20 @@ class UserRights(Struct, eq=False):
     def sees(self, path: str) -> bool:
         """Whether what is at the path is there at all for this user."""
         return not self.refuses or self.at(path) != 0
+
+    def may_read_metrics(self) -> bool:
+        """Whether this user may read what a member counts. Noted as with `may`."""
+        return bool(self.grants.get("", 0) & (Right.METRICS | Right.ADMINISTER)) or self.may(Right.METRICS, "")
+
+    def sees_quota(self, team: str) -> bool:
+        """Whether this user may know a quota and its use: all that can refuse a call of this user."""
+        kind, _, place = team.partition("/")
+        if self.has(Right.ADMINISTER, ""):
+            return True
+        if kind == OF_USER:
+            return team == team_of(OF_USER, self.name)
+        below = f"{place}/" if place else ""
+        return self.sees(place) or any(path.startswith(below) and self.sees(path) for path in self.grants)
 
     def allow(self, kinds: Iterable[Kind]) -> bool:
         """Whether operations of all these kinds may run. What has no target yet may not: it is asked when it runs."""
@@ -326,6 +345,20 @@ class AccessMachine(StateMachine, name="copycat.access"):
         self.owners.pop(session_id, None)
         self.left.discard(session_id)
 
+    def whys_left(self) -> Callable[[int], str]:
+        """Make a function that says why a session is left, for its client. Good until the next act."""
+        enders = {act[5][0]: act[2] for act in self.acts if act[4] == Act.END_SESSION and act[5]}
+
+        def why(session_id: int) -> str:
+            owner = self.owners.get(session_id, UNKNOWN_CALLER)
+            if session_id in enders:
+                return f"{in_line(enders[session_id]) or 'an operator'} ended it"
+            if self.is_revoked(owner):
+                return f"certificate {owner.serial} of {in_line(owner.name)} is revoked"
+            return f"{in_line(owner.name) or 'its user'} has lost a right, or permissions were turned on"
+
+        return why
+
     def _leave(self, is_meant: Callable[[Caller], bool]) -> None:
         """Stop answering the sessions of these callers."""
         self.left.update(session_id for session_id, owner in self.owners.items() if is_meant(owner))
@@ -369,7 +402,7 @@ class AccessMachine(StateMachine, name="copycat.access"):
         if not name.startswith(USER_PREFIX) or is_almighty(name):
             raise ConfigurationError(f"{name} may do everything: rights are for other users")
         path = _checked_path(path)
-        known = [each for each in Right if each != Right.BACKUP or self._has(Level.BACKUP_RIGHT)]
+        known = [each for each in Right if each not in LATER_RIGHTS or self._has(LATER_RIGHTS[each])]
         if type(rights) is not int or not 0 < rights <= sum(known):
             raise ConfigurationError(f"rights are one or more of {', '.join(str(each.name) for each in known)}")
         if path and (everywhere := rights & ONLY_EVERYWHERE):

@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 
 from copycat.errors import ConfigurationError
+from copycat.raft.protocol.levels import Level
 
 
 class Right(enum.IntFlag):
@@ -18,7 +19,7 @@ class Right(enum.IntFlag):
 
     READ: queries, and listening. WRITE: commands. CREATE: make resources, and delete them. LOCK: claim locks and
     leaderships. ADMINISTER: users and rights, members, backups, the whole status; BACKUP: backups, which have all data;
-    both for the whole cluster only.
+    METRICS: what members count, and nothing else; these three for the whole cluster only.
     """
 
     READ = 1
@@ -27,10 +28,14 @@ class Right(enum.IntFlag):
     LOCK = 8
     ADMINISTER = 16
     BACKUP = 32  # from Level.BACKUP_RIGHT on
+    METRICS = 64  # from Level.METRICS_RIGHT on
 
 
-ONLY_EVERYWHERE: Final = Right.ADMINISTER | Right.BACKUP
+ONLY_EVERYWHERE: Final = Right.ADMINISTER | Right.BACKUP | Right.METRICS
 """Rights that hold for the whole cluster, or not at all."""
+
+LATER_RIGHTS: Final = {Right.BACKUP: Level.BACKUP_RIGHT, Right.METRICS: Level.METRICS_RIGHT}
+"""Rights that not every release with users knows, and from which level on they can be granted."""
 
 ETCD_PATH: Final = "etcd"
 """Where the keys of etcd's clients are. Their port lets in every caller until a right is granted there."""
@@ -58,7 +63,7 @@ class Act(enum.StrEnum):
     LOG = "log"  # -> the latest acts; the leader adds what it knows to have been refused
     END_SESSION = "end session"  # id; from Level.SESSION_NAMES on
     QUOTA = "quota"  # "user" or "path", its name, then the four of a Quota; from Level.QUOTAS on, as the next
-    QUOTAS = "quotas"  # -> quotas; the leader adds how much is used
+    QUOTAS = "quotas"  # -> quotas, and how much is used; a leader answers without the log, since 0.9
     OPEN_ETCD = "open etcd"  # from Level.ETCD_STAYS_CLOSED on
     # For these the log only says who did it: the leader notes that first.
     MEMBERS = "members"  # change, member

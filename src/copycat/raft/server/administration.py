@@ -15,10 +15,11 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
 from copycat.errors import NOT_ALLOWED, PERMISSION_DENIED, ProtocolError
-from copycat.raft.machine.access import AccessMachine, LackedRight, StrangersError, attempt
+from copycat.raft.machine.access import AccessMachine, LackedRight, StrangersError, attempt, why_denied
 from copycat.raft.machine.executor import AdministrationDone
 from copycat.raft.protocol.levels import Level
 from copycat.raft.protocol.rights import (
+    LATER_RIGHTS,
     Act,
     Caller,
     Mode,
@@ -118,6 +119,9 @@ class Administration:
             self._confirm(origin, partial(refuse_for_now, origin, frame, what))
             return
         access, hosts = self._state.executor.access, self._state.executor.machines.hosts
+        if asked.act == Act.QUOTAS and not access.is_revoked(origin.caller):
+            self._confirm(origin, partial(self._tell_usage, admission, origin, request))
+            return
         if access.administers(origin.caller):  # others are refused by the log, which keeps that they tried
             paths = (host.path for host in hosts.values())
             if why := why_not_meant(asked.act, asked.arguments, access, paths, self._callers()):
@@ -131,11 +135,27 @@ class Administration:
                 latest = self._state.executor.access.refusals.latest()
                 refusals = [[at, name, rights, path] for at, (name, rights, path, _) in latest]  # for release 0.3, too
                 found = {**found, "refusals": refusals, "attempts": [each.attempt for _, each in latest]}
-            elif asked.act == Act.QUOTAS and found is not None:
-                found = {"usage": admission.quota_usage()}
             answer(origin, request, AccessOutcome(done.index, why_refused(done), is_final, found))
 
         self.note(admission, origin.caller, asked.act, asked.arguments, tell)
+
+    def _tell_usage(self, admission: Admission, origin: Origin, request: int) -> None:
+        """Answer with the quotas that the caller may see, and their use. Any team may ask, so it costs no entry."""
+        executor = self._state.executor
+        rights = executor.access.rights_of(origin.caller)
+        usage = [row for row in admission.quota_usage() if rights is None or rights.sees_quota(row[0])]
+        answer(origin, request, AccessOutcome(executor.applied_index, found={"usage": usage}))
+
+    def why_no_metrics(self, caller: Caller) -> str:
+        """Return why this caller may not read what this member counts, leader or not; "" if it may."""
+        rights = self._state.executor.access.rights_of(caller)
+        if rights is None:
+            return ""
+        refusals = self._state.executor.access.refusals
+        noted, is_allowed = refusals.noted, rights.may_read_metrics()
+        if refusals.noted != noted:
+            self._tell({LackedRight(caller.name, int(Right.METRICS), "")})
+        return "" if is_allowed else why_denied(caller.name, Right.METRICS, "")
 
     def note(
         self,
@@ -181,9 +201,12 @@ class Administration:
     def tell_refusals(self) -> None:
         """Log what was refused, or would have been, once for each user, right and path. Acts that were refused are
         logged each time."""
-        access = self._state.executor.access
-        verb = "has" if access.mode == Mode.ON else "would have"
-        refusals = {each for _, each in access.refusals.latest()}
+        refusals = {each for _, each in self._state.executor.access.refusals.latest()}
+        self._tell(refusals)
+        self._told = refusals
+
+    def _tell(self, refusals: set[LackedRight]) -> None:
+        verb = "has" if self._state.executor.access.mode == Mode.ON else "would have"
         for name, rights, path, what in sorted(refusals - self._told):
             _audit.warning(
                 "%s %s no right to %s %s%s",
@@ -194,7 +217,7 @@ class Administration:
                 f": {what}" if what else "",
                 extra={"caller": name, "path": path},
             )
-        self._told = refusals
+        self._told |= refusals
 
     def forget(self) -> None:
         """This server leads no more."""
@@ -219,15 +242,11 @@ def _needed_by(asked: AccessRequest) -> tuple[Level, str]:
         return Level.QUOTAS, "quotas"
     if asked.act == Act.OPEN_ETCD:
         return Level.ETCD_STAYS_CLOSED, "how to open etcd"
-    if _speaks_of_backups(asked):
-        return Level.BACKUP_RIGHT, "the right to take backups"
-    return Level.ACCESS, "permissions"
-
-
-def _speaks_of_backups(asked: AccessRequest) -> bool:
-    """Whether this gives or takes the right to take them."""
     rights = asked.arguments[2] if asked.act in (Act.GRANT, Act.REVOKE) and len(asked.arguments) > 2 else 0
-    return isinstance(rights, int) and bool(rights & Right.BACKUP)
+    for right, level in reversed(LATER_RIGHTS.items()):
+        if isinstance(rights, int) and rights & right:
+            return level, f"the right {names_of(right)}"
+    return Level.ACCESS, "permissions"
 
 
 def refuse_for_now(origin: Origin, frame: bytes, what: str = "permissions") -> None:

@@ -168,6 +168,7 @@ class Admission:
     ) -> None:
         self.witness = witness
         self._doomed: dict[int, int] = {}  # sessions whose clients were warned, and when they end
+        self._whys_left: tuple[object, Callable[[int], str]] | None = None  # the acts, and what follows from them
         self._level = executor.context.level  # where the log ends
         self._access = executor.access
         self._confirm = confirm
@@ -369,7 +370,7 @@ class Admission:
                 self._end_unknown(origin, session_id)
                 continue
             if session_id in self._access.left:
-                _tell_end(origin, session_id)  # an earlier leader may have had no time to
+                self._tell_left(origin, session_id)  # an earlier leader may have had no time to
                 continue
             if session_id in self._doomed:
                 continue
@@ -467,7 +468,13 @@ class Admission:
             origin = self._origins.pop(session_id, None)
             if origin is not None:
                 _let_go(origin, session_id)
-                _tell_end(origin, session_id)
+                self._tell_left(origin, session_id)
+
+    def _tell_left(self, origin: Origin, session_id: int) -> None:
+        """Tell a client that its session is over, and why. The acts are read once for however many sessions."""
+        if self._whys_left is None or self._whys_left[0] is not self._access.acts:
+            self._whys_left = self._access.acts, self._access.whys_left()
+        _tell_end(origin, session_id, self._whys_left[1](session_id))
 
     def ended(self, session_id: int) -> Origin | None:
         """The session is over; say who held it."""
@@ -563,8 +570,8 @@ def _let_go(origin: Origin | None, session_id: int) -> None:
         origin.sessions.discard(session_id)
 
 
-def _tell_end(origin: Origin, session_id: int) -> None:
-    origin.send(HEADER_ENDED.pack(Tag.ENDED, session_id, End.UNKNOWN))
+def _tell_end(origin: Origin, session_id: int, why: str = "") -> None:
+    origin.send(HEADER_ENDED.pack(Tag.ENDED, session_id, End.UNKNOWN) + why.encode())
 
 
 def encode_results_frame(results: Results) -> bytes:
