@@ -1,6 +1,7 @@
 # Prometheus rules. Members decide themselves when something is wrong, and tell it as copycat_problem. These rules say
 # who is woken. The job that scrapes the members has to be called copycat. If it scrapes several clusters, give the
-# targets of each a label `cluster` of its own, or keep each in a namespace of Kubernetes.
+# targets of each a label `cluster` of its own, or keep each in a namespace of Kubernetes. Where it scrapes --metrics over TLS,
+# give them the label `scheme: https`, for the links to runbooks.
 groups:
   - name: copycat
     rules:
@@ -11,7 +12,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: {{ $labels.problem }}, and writes are refused or wait"
           runbook: docs/how-to/runbooks.md#{{ $labels.problem }}
-          runbook_url: http://{{ $labels.instance }}/runbooks/{{ $labels.problem }}
+          runbook_url: '{{ or $labels.scheme "http" }}://{{ $labels.instance }}/runbooks/{{ $labels.problem }}'
 
       - alert: CopycatProblem
         expr: copycat_problem{problem!~"halted|no_leader|low_space|low_memory"} == 1
@@ -19,7 +20,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: {{ $labels.problem }}"
           runbook: docs/how-to/runbooks.md#{{ $labels.problem }}
-          runbook_url: http://{{ $labels.instance }}/runbooks/{{ $labels.problem }}
+          runbook_url: '{{ or $labels.scheme "http" }}://{{ $labels.instance }}/runbooks/{{ $labels.problem }}'
 
       - alert: CopycatMemberDown
         expr: up{job="copycat"} == 0
@@ -29,7 +30,7 @@ groups:
           summary: "{{ $labels.instance }} does not answer"
           runbook: docs/how-to/runbooks.md#no_spare
           # Any member that answers has the runbooks.
-          runbook_url: '{{ with query "up{job=\"copycat\"} == 1" }}http://{{ . | sortByLabel "instance" | first | label "instance" }}/runbooks/no_spare{{ end }}'
+          runbook_url: '{{ with query "up{job=\"copycat\"} == 1" }}{{ $up := . | sortByLabel "instance" | first }}{{ or (label "scheme" $up) "http" }}://{{ label "instance" $up }}/runbooks/no_spare{{ end }}'
 
       - alert: CopycatMajorityDown
         expr: count by (namespace, cluster) (up{job="copycat"} == 0) >= count by (namespace, cluster) (up{job="copycat"}) / 2
@@ -38,7 +39,7 @@ groups:
         annotations:
           summary: "{{ with $labels.cluster }}{{ . }}: {{ end }}{{ $value }} members do not answer: delete nothing"
           runbook: docs/how-to/runbooks.md#no_leader
-          runbook_url: '{{ with query "up{job=\"copycat\"} == 1" }}http://{{ . | sortByLabel "instance" | first | label "instance" }}/runbooks/no_leader{{ end }}'
+          runbook_url: '{{ with query "up{job=\"copycat\"} == 1" }}{{ $up := . | sortByLabel "instance" | first }}{{ or (label "scheme" $up) "http" }}://{{ label "instance" $up }}/runbooks/no_leader{{ end }}'
 
       # Where targets are discovered, as in Kubernetes, those that are gone are not down: nobody asks them any more. Who
       # takes a cluster away on purpose silences this for a day.
@@ -52,7 +53,7 @@ groups:
         annotations:
           summary: "{{ with $labels.cluster }}{{ . }}: {{ end }}Prometheus finds no member to ask: delete nothing"
           runbook: docs/how-to/runbooks.md#no_leader
-          runbook_url: '{{ with query "up{job=\"copycat\"} == 1" }}http://{{ . | sortByLabel "instance" | first | label "instance" }}/runbooks/no_leader{{ end }}'
+          runbook_url: '{{ with query "up{job=\"copycat\"} == 1" }}{{ $up := . | sortByLabel "instance" | first }}{{ or (label "scheme" $up) "http" }}://{{ label "instance" $up }}/runbooks/no_leader{{ end }}'
 
       # There was a ticket nine days ago. Certificates that were made on one day end on one day, and with them the cluster.
       - alert: CopycatCertificateEnds
@@ -62,4 +63,4 @@ groups:
         annotations:
           summary: "{{ with $labels.cluster }}{{ . }}: {{ end }}a certificate ends in {{ $value | humanizeDuration }}"
           runbook: docs/how-to/runbooks.md#certificate_ends
-          runbook_url: '{{ with query "up{job=\"copycat\"} == 1" }}http://{{ . | sortByLabel "instance" | first | label "instance" }}/runbooks/certificate_ends{{ end }}'
+          runbook_url: '{{ with query "up{job=\"copycat\"} == 1" }}{{ $up := . | sortByLabel "instance" | first }}{{ or (label "scheme" $up) "http" }}://{{ label "instance" $up }}/runbooks/certificate_ends{{ end }}'

@@ -5,6 +5,7 @@ import json
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -12,10 +13,13 @@ import copycat
 from copycat.cli.command import NO_ANSWER
 from copycat.cli.main import main
 from copycat.collections import DistributedMap
-from copycat.coordination import DistributedLock
-from copycat.errors import AuthenticationError, PermissionDeniedError
+from copycat.coordination import DistributedLeaderElection, DistributedLock, DistributedQueue, DistributedSemaphore
+from copycat.errors import AuthenticationError, LostError, PermissionDeniedError
 from copycat.testing.processes import free_ports
+from copycat.web import Console
 from tests.certificates import Certificates
+from tests.cli.support import finish, first_line, start
+from tests.web.support import ask
 
 Run = Callable[..., Awaitable[tuple[int, str]]]
 
@@ -42,9 +46,13 @@ async def run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> AsyncIterat
         yield run
 
 
+def serial_of(file: Path) -> str:
+    return str(ssl._ssl._test_decode_cert(str(file))["serialNumber"])  # type: ignore[attr-defined]  # CPython has it
+
+
 async def test_rights_from_the_first_grant_to_a_revoked_certificate(run: Run, tmp_path: Path) -> None:
     url, file = f"copycat://{(tmp_path / 'members').read_text()}", tmp_path / "orders.pem"
-    serial = str(ssl._ssl._test_decode_cert(str(file))["serialNumber"])  # type: ignore[attr-defined]  # CPython has it
+    serial = serial_of(file)
 
     assert await run("grant", "orders", "read,create", "orders") == (0, "orders has read,create: orders")
     assert await run("access", "watch") == (0, "permissions: watch")
@@ -164,6 +172,103 @@ async def test_a_path_that_a_user_may_not_read_does_not_keep_the_others_from_the
     assert "no right" not in (await run("access", "log"))[1]
 
 
+@pytest.mark.parametrize("type_", [DistributedLock, DistributedLeaderElection, DistributedSemaphore, DistributedQueue])
+async def test_what_a_client_holds_is_released_and_the_client_reads_who_did_that(
+    run: Run, tmp_path: Path, type_: Any
+) -> None:
+    url = f"copycat://{(tmp_path / 'members').read_text()}"
+    async with copycat.open(url, tls=tmp_path / "orders.pem", session_timeout=30, name="night job") as cc:
+        thing = await cc.create("thing", type_)
+        if type_ is DistributedQueue:
+            await thing.put("item")
+        claim = getattr(thing, "hold", None) or getattr(thing, "take", None) or thing.lead
+        asked: list[asyncio.Task[tuple[int, str]]] = []
+
+        async def hang() -> None:
+            async with claim(**({"limit": 2} if type_ is DistributedSemaphore else {})) as held:
+                asked.append(asyncio.create_task(run("release", "thing", str(held.token))))
+                await asyncio.Event().wait()
+
+        with pytest.raises(LostError, match="the session ended: user/admin ended it") as lost:
+            await hang()
+
+        passes = f"'thing', token {lost.value.token}, passes on in about 30 s"
+        assert await asked[0] == (0, f"the session of night job is ended: {passes}")
+
+
+@pytest.mark.process
+@pytest.mark.parametrize(
+    ("words", "reason"),
+    [
+        (("release", "jobs/lock"), "the session ended: user/admin ended it"),
+        (("revoke", "orders", "lock", "jobs"), "the session ended: user/orders has lost a right"),
+        (("user", "revoke", "orders"), "of user/orders is revoked"),
+    ],
+)
+async def test_copycat_lock_says_what_an_operator_has_done(
+    run: Run, tmp_path: Path, words: tuple[str, ...], reason: str
+) -> None:
+    file = tmp_path / "orders.pem"
+    await run("grant", "orders", "read,create,lock", "jobs")
+    await run("access", "on")
+    way = ("--members", (tmp_path / "members").read_text(), "--tls", str(file))
+    times = ("--session-timeout", "6", "--kill-after", "1")
+    process = start("lock", "jobs/lock", *way, *times, "--", "sh", "-c", "echo begun; sleep 100")
+    try:
+        assert await asyncio.to_thread(first_line, process) == "begun\n"
+        assert (await run("release", "jobs/lock", by="orders"))[0] == NO_ANSWER, "who may not administer"
+        assert (await run(*words, *[serial_of(file)] * (words[0] == "user")))[0] == 0
+        _, said = await asyncio.to_thread(process.communicate)
+    finally:
+        finish(process)
+
+    assert (process.returncode, reason in said, "no contact" in said) == (125, True, False), said
+
+
+async def test_the_log_is_in_order_of_time_and_can_be_narrowed(run: Run) -> None:
+    await run("grant", "ann", "read")
+    await run("grant", "orders", "administer", by="orders")
+    await run("grant", "bob", "read")
+
+    async def lines(*flags: str) -> list[str]:
+        status, said = await run("access", "log", *flags)
+        assert status == 0
+        return said.splitlines()
+
+    whole = await lines()
+    refused = "user/orders: no right to administer in the whole cluster: grant orders administer"
+    assert [line.rpartition(": ")[2] for line in whole] == [
+        "grant ann read",
+        "grant orders administer",
+        "grant bob read",
+    ]
+    assert whole[1].endswith(refused)
+    assert await lines("--user", "orders") == await lines("--user", "user/orders") == [whole[1]]
+    assert await lines("--user", "admin", "--since", "1h") == whole[::2]
+    first, last = whole[0][:20], whole[-1][:20]
+    assert await lines("--since", first, "--until", last) == await lines("--since", "2001-01-01") == whole
+    for flags in (("--until", "1h"), ("--since", "2999-01-01T06:00+02:00"), ("--user", ""), ("--user", "ann")):
+        assert await lines(*flags) == ["nothing of that user or time is in the log"]
+    facts = json.loads((await lines("--user", "orders", "--json"))[0])
+    assert (facts["acts"], len(facts["refusals"])) == ([], 1)
+
+
+async def test_a_team_sees_its_own_quota_in_the_shell_and_the_console(run: Run, tmp_path: Path) -> None:
+    await run("grant", "orders", "read", "shop")
+    await run("access", "on")
+    for path in ("shop", "bank"):
+        await run("quota", "set", "--path", path, "--bytes", "2KiB")
+
+    status, shown = await run("quota", by="orders")
+    async with copycat.open(f"copycat://{(tmp_path / 'members').read_text()}", tls=tmp_path / "orders.pem") as cc:
+        while not (page := (await ask(Console(cc), "/cluster.json")).json)["quotas"]:
+            pass  # a busy host may be too late for one look
+
+    assert (status, shown.splitlines()[1].split()) == (0, ["path", "shop", "-", "0", "of", "2,048", "-", "-", "0"])
+    assert "bank" not in shown
+    assert page["quotas"] == [{"team": "path shop", "shares": {"bytes": [0, 2048]}, "refusals": 0}]
+
+
 async def test_who_may_not_administer_is_told_who_may(run: Run) -> None:
     status, said = await run("grant", "orders", "write", by="orders")
 
@@ -176,6 +281,10 @@ async def test_who_may_not_administer_is_told_who_may(run: Run) -> None:
     [
         (["grant", "orders", "fly", "--members", "h:1"], "'fly' is no right: there are read, write, create, lock"),
         (["grant", "orders", "read"], "name the members: --members host:port,..."),
+        (["access", "show", "--user", "ann"], "--user, --since and --until go with `copycat access log`"),
+        (["access", "log", "--since", "monday"], "'monday' is no time: write how long ago"),
+        (["access", "log", "--since", "1h", "--until", "2h"], "--since is later than --until"),
+        (["quota", "set", "--path", "a", "--bytes", "1M"], "'1M' is no number of bytes, and no size"),
         (["access", "perhaps"], "invalid choice: 'perhaps'"),
     ],
 )

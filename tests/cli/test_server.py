@@ -6,19 +6,26 @@ import socket
 import subprocess
 from argparse import ArgumentParser, Namespace
 from collections.abc import Iterator
+from contextlib import closing
+from http.client import HTTPSConnection
 from pathlib import Path
 from urllib.error import HTTPError
-from urllib.request import urlopen
+from urllib.request import Request, urlopen
 
 import pytest
 
+from copycat import blocking
+from copycat.access import Right
 from copycat.cli.command import NO_ANSWER, add_flags, resolve
 from copycat.cli.server import SETTINGS, option, server_of
 from copycat.io.storage.metadata import Metadata
 from copycat.io.storage.storage import Storage
 from copycat.raft.server.disk import HALTED_STATUS
+from copycat.testing.processes import free_ports
 from tests import forked
+from tests.certificates import Certificates
 from tests.cli.support import COPYCAT, complaints, copycat, finish, first_line, one_member, start, wait_until
+from tests.cli.test_administration import serial_of
 
 pytestmark = pytest.mark.process
 
@@ -246,9 +253,57 @@ def test_health_and_metrics_are_answered_where_http_says(tmp_path: Path, member:
     assert process.returncode == 0
 
 
+def test_metrics_over_tls_are_for_those_who_have_the_right(tmp_path: Path, member: str) -> None:
+    certificates, (port, plain) = Certificates(tmp_path), free_ports(2)
+    files = {name: certificates.user(name) for name in ("admin", "boss", "prometheus", "orders", "stolen")}
+    process = start(
+        *("server", "--id", "a", "--members", member, "--memory", "--tls", str(certificates.member("a"))),
+        *("--metrics", f"127.0.0.1:{port}", "--http", f"127.0.0.1:{plain}"),
+    )
+
+    def answer(name: str, path: str = "/metrics") -> tuple[int, str]:
+        with closing(HTTPSConnection("127.0.0.1", port, context=certificates.context(files.get(name)))) as link:
+            link.request("GET", path)
+            response = link.getresponse()
+            return response.status, response.read().decode()
+
+    def readers() -> list[str]:
+        return [name for name in (*files, "stranger") if answer(name)[0] == 200]
+
+    try:
+        assert first_line(process)
+        with blocking.open(f"copycat://{member}", tls=files["admin"]) as cc:
+            cc.create("mail", blocking.DistributedQueue).put("a letter")
+            assert readers() == [*files]
+            for name, right in {"boss": Right.ADMINISTER, "prometheus": Right.METRICS, "stolen": Right.METRICS}.items():
+                cc.access.grant(name, "", right)
+            cc.access.grant("orders", "", Right.READ | Right.WRITE | Right.BACKUP)
+            cc.access.revoke_certificate("stolen", serial_of(files["stolen"]))
+            for mode, allowed in {"off": 4, "watch": 4, "on": 3}.items():
+                cc.access.set_mode(mode)
+                assert readers() == [*files][:allowed], mode
+                refused = [(each.caller, each.rights) for each in cc.access.log().refusals]
+                assert refused == [("user/orders", Right.METRICS)] * (mode != "off")
+
+        assert 'copycat_queue_items{path="mail"} 1\n' in answer("prometheus")[1]
+        assert "user/orders has no right to metrics in the whole cluster" in answer("orders")[1]
+        assert "of user/stolen is revoked" in answer("stolen")[1]
+        assert answer("stranger")[1].startswith("not allowed: show a certificate of this cluster")
+        assert [answer("stranger", path)[0] for path in ("/runbooks/no_spare", "/", "/readyz")] == [200, 404, 404]
+        for headers, line in (({}, '{path="mail"} 1'), ({"x-forwarded-for": "10.0.0.9"}, '{path=""} 1')):
+            with urlopen(Request(f"http://127.0.0.1:{plain}/metrics", headers=headers), timeout=150) as response:
+                assert f"copycat_queue_items{line}\n" in response.read().decode(), "other hosts learn no path there"
+    finally:
+        process.send_signal(signal.SIGTERM)
+        _, log = process.communicate()
+    assert log.count("user/orders would have no right to metrics") == 1
+    assert process.returncode == 0
+
+
 def test_each_line_is_an_object_also_the_last_words_of_a_server_that_cannot_start(tmp_path: Path, member: str) -> None:
     wrong = (
         (("--data", str(tmp_path / "a"), "--http-actions"), 2, "--http-actions goes with --http"),
+        (("--data", str(tmp_path / "a"), "--metrics", "127.0.0.1:0"), 2, "--metrics goes with --tls"),
         (("--data", "/dev/null/a"), 1, "/dev/null/a"),
     )
     for flags, status, reason in wrong:

@@ -44,6 +44,30 @@ tests:
               runbook: docs/how-to/runbooks.md#something_new
               runbook_url: http://b/runbooks/something_new
 
+  - name: links lead to the port that is scraped, also over TLS
+    interval: 10s
+    input_series:
+      - {series: 'copycat_problem{instance="a", scheme="https", problem="no_spare"}', values: "1x15"}
+      - {series: 'up{job="copycat", instance="a", scheme="https"}', values: "1x15"}
+      - {series: 'up{job="copycat", instance="b", scheme="https"}', values: "0x15"}
+    alert_rule_test:
+      - eval_time: 10s
+        alertname: CopycatProblem
+        exp_alerts:
+          - exp_labels: {severity: ticket, instance: a, scheme: https, problem: no_spare}
+            exp_annotations:
+              summary: "a: no_spare"
+              runbook: docs/how-to/runbooks.md#no_spare
+              runbook_url: https://a/runbooks/no_spare
+      - eval_time: 130s
+        alertname: CopycatMemberDown
+        exp_alerts:
+          - exp_labels: {severity: ticket, job: copycat, instance: b, scheme: https}
+            exp_annotations:
+              summary: "b does not answer"
+              runbook: docs/how-to/runbooks.md#no_spare
+              runbook_url: https://a/runbooks/no_spare
+
   - name: one member away is a ticket after two minutes, two of three wake somebody after one
     interval: 10s
     input_series:

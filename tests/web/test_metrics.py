@@ -5,6 +5,7 @@ import re
 import shutil
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +14,7 @@ import pytest
 import copycat
 from copycat import blocking
 from copycat.collections import DistributedMap
-from copycat.coordination import DistributedLock
+from copycat.coordination import DistributedLock, DistributedQueue
 from copycat.errors import ConfigurationError
 from copycat.raft.server.server import RaftServer
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
@@ -77,6 +78,34 @@ def test_they_count_what_happens() -> None:
         values = values_of(cluster.nodes[leader].server)
         assert [values[f'member_reachable{{member="{name}"}}'] for name in (first, second)] == [1, 0]
         assert values['resources{type="copycat.lock"}'] == 0
+
+    simulate(scenario)
+
+
+def test_the_first_queues_have_series_of_their_own_and_the_others_one_together(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("copycat.web.metrics.QUEUES_MAX", 2)
+
+    def lengths(meter: Meter, **how: bool) -> list[dict[str, float]]:
+        found = [each for each in meter.read(**how) if isinstance(each, Metric) and each.name.startswith("queue_")]
+        return [{path: length for (path,), length in each.rows.items()} for each in found]
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        server = cluster.nodes[await cluster.elected()].server
+        assert server is not None
+        client, meter = await cluster.client(), Meter(server)
+        for path, count in {"d": 4, "c": 3, "b": 0, "a": 2}.items():
+            queue = await client.create(path, DistributedQueue[int])
+            for number in range(count):
+                await queue.put(number)
+        with suppress(ZeroDivisionError):
+            async with queue.take(attempts=1):
+                raise ZeroDivisionError
+        await cluster.level()
+
+        assert lengths(meter) == [{"": 7, "a": 1, "b": 0}, {"": 0, "a": 1, "b": 0}]
+        assert lengths(meter, names_paths=False) == [{"": 8}, {"": 1}]
+        await client.delete("a")
+        assert lengths(meter) == [{"": 4, "b": 0, "c": 3}, {"": 0, "b": 0, "c": 0}]
 
     simulate(scenario)
 

@@ -5,14 +5,15 @@ It has a directory for itself (`MemberService`), or holds one for programs that 
 """
 
 import asyncio
-import contextlib
 import json
 import logging
 import os
 import re
 from argparse import SUPPRESS, Namespace
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import AsyncExitStack, suppress
 from inspect import signature
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
@@ -49,15 +50,15 @@ from copycat.errors import (
 )
 from copycat.io.storage.metadata import read_copies
 from copycat.io.storage.storage import (
-    FREE_SPACE_MIN_MAX,
     MEBIBYTE,
-    SNAPSHOT_LOG_SIZE_MAX,
     ReadOnlyDisk,
     Storage,
     StorageLevel,
 )
+from copycat.io.storage.storage import RANGES as STORAGE_RANGES
 from copycat.io.transport.local import LocalTransport
 from copycat.io.transport.tcp import TcpTransport
+from copycat.io.transport.tls import ForeignCredentials
 from copycat.io.transport.transport import Transport
 from copycat.raft.core.config import RaftConfig
 from copycat.raft.core.events import Event
@@ -94,8 +95,7 @@ MEBIBYTES_MAX: Final = 64 << 20
 
 RANGES: Final = {
     **MemberOptions.RANGES,
-    "snapshot_log_size": Range(1024, SNAPSHOT_LOG_SIZE_MAX, "bytes"),
-    "free_space_min": Range(0, FREE_SPACE_MIN_MAX, "bytes"),
+    **STORAGE_RANGES,
     **dict.fromkeys(("election_timeout_ms", "heartbeat_ms"), Range(1, unit="ms")),  # their class checks them together
 }
 METAVARS: Final = {"MiB": "MIB", "ms": "MS", "seconds": "SECONDS", "": "N"}
@@ -178,6 +178,12 @@ SETTINGS = (
     ),
     switch("http-actions", "with --http: let the console transfer leadership, take snapshots and end sessions"),
     Setting(
+        name="metrics",
+        metavar="HOST:PORT",
+        parse=Address.parse,
+        help="with --tls: serve /metrics there over TLS, to certificates with the right metrics; needs uvicorn",
+    ),
+    Setting(
         name="stay",
         metavar="TIME",
         parse=duration,
@@ -253,6 +259,8 @@ def _serve(options: Namespace, tell: Callable[[CopycatError], None]) -> int:
     open_as_many_as_allowed()
     if options.http_actions and options.http is None:
         raise SettingError("--http-actions goes with --http HOST:PORT")
+    if options.metrics is not None and options.tls is None:
+        raise SettingError("--metrics goes with --tls FILE; without certificates, --http serves /metrics")
     if options.renew and not options.shared:
         renew(options, storage_of(options))
     elif not options.shared:
@@ -285,11 +293,11 @@ class MemberService(Service):
         if self._etcd is not None and (shown := self._etcd.certificate) is not None:
             self._server.health.certificates["--etcd-tls"] = lambda: shown.ends_at
         self._options = options
-        self._http: HttpServer | None = None
+        self._http = AsyncExitStack()
 
     async def begin(self) -> None:
-        self._http = answer_http(self._options, self._server)  # first: reading the directory may take long
-        with contextlib.suppress(NoLeaderError):  # the first member waits for the others, which may start behind it
+        answer_http(self._options, self._server, self._http)  # first: reading the directory may take long
+        with suppress(NoLeaderError):  # the first member waits for the others, which may start behind it
             await self._server.open(timeout=0)
         self.is_listening()
         await self._server.wait_for_leader(timeout=None)
@@ -314,8 +322,7 @@ class MemberService(Service):
             await self._etcd.close()
         await self._server.close()
         await self._transport.close()
-        if self._http is not None:
-            await self._http.stop()
+        await self._http.aclose()
 
     @property
     def address(self) -> Address:
@@ -380,10 +387,10 @@ class SharedService(Service):
             duty=Duty.SERVER,
         )
         self._options = options
-        self._http: HttpServer | None = None
+        self._http = AsyncExitStack()
 
     async def begin(self) -> None:
-        self._http = answer_http(self._options, self._copycat)
+        answer_http(self._options, self._copycat, self._http)
         await self._copycat.open()
         self.is_listening()
         spare_collector()
@@ -403,8 +410,7 @@ class SharedService(Service):
     async def end(self) -> None:
         await self._copycat.close()
         await self._transport.close()
-        if self._http is not None:
-            await self._http.stop()
+        await self._http.aclose()
 
 
 class HaltedService(Service):
@@ -454,17 +460,25 @@ def announce(options: Namespace, text: str) -> None:
     print(text, flush=True)
 
 
-def answer_http(options: Namespace, subject: RaftServer | SharedCopycat) -> "HttpServer | None":
-    """Serve health, metrics and console of this, if the settings say so. Raises ConfigurationError."""
-    if options.http is None:
-        return None
-    from copycat.web.application import MemberApplication
+def answer_http(options: Namespace, subject: RaftServer | SharedCopycat, ends: AsyncExitStack) -> None:
+    """Serve health, metrics and console of this as the settings say, until `ends` is closed. Raises
+    ConfigurationError."""
+    if options.http is None and options.metrics is None:
+        return
+    from copycat.web.application import MemberApplication, MetricsApplication
     from copycat.web.console import Console
     from copycat.web.serving import HttpServer
 
-    server = HttpServer(MemberApplication(subject, Console(subject, acts=options.http_actions)), options.http)
-    server.start()
-    return server
+    servers = []
+    if options.http is not None:
+        console = Console(subject, acts=options.http_actions)
+        servers.append(HttpServer(MemberApplication(subject, console), options.http))
+    if options.metrics is not None:
+        tls = ForeignCredentials(Path(options.tls), insists=False)
+        servers.append(HttpServer(MetricsApplication(subject), options.metrics, tls=tls))
+    for each in servers:
+        each.start()
+        ends.push_async_callback(each.stop)
 
 
 def storage_of(options: Namespace) -> Storage:

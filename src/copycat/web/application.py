@@ -1,17 +1,19 @@
 """The application that `copycat server --http` serves: health, metrics, runbooks and, at all other paths, the
-console."""
+console. And that of `--metrics`, for other hosts: metrics for those who have the right, and runbooks."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import Final, TypeVar
 
-from copycat.errors import ClosedError
+from copycat.errors import NOT_ALLOWED, AuthenticationError, ClosedError
 from copycat.handle import HEALTH_SECONDS
-from copycat.io.http import Application, HttpError, Receive, Scope, Send, answer, header, refuse
+from copycat.io.http import Application, HttpError, Receive, Scope, Send, answer, header, is_local, refuse
+from copycat.io.transport.transport import PRINCIPAL, Principal
+from copycat.raft.server.incoming import caller_of
 from copycat.raft.server.server import RaftServer
 from copycat.shared.copycat import SharedCopycat
 from copycat.util.loop_thread import run_on
 from copycat.web import runbooks
-from copycat.web.metrics import ANSWER_SECONDS, TEXT_FORMAT, Meter, as_text
+from copycat.web.metrics import ANSWER_SECONDS, TEXT_FORMAT, Durations, Meter, Metric, as_text
 
 T = TypeVar("T")
 
@@ -26,13 +28,8 @@ class MemberApplication:
     """
 
     def __init__(self, subject: RaftServer | SharedCopycat, others: Application | None = None) -> None:
-        watched = WatchedServer(subject) if isinstance(subject, RaftServer) else WatchedDirectory(subject)
-        self._watched = watched
-        self._paths: dict[str, Callable[[], Awaitable[str | bytes]]] = {
-            "/livez": watched.live,
-            "/readyz": watched.ready,
-            "/metrics": watched.metrics,
-        }
+        self._watched = _watched(subject)
+        self._health = {"/livez": self._watched.live, "/readyz": self._watched.ready}
         self._others = others
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -40,26 +37,65 @@ class MemberApplication:
         if scope["type"] != "http":
             return
         path: str = scope["path"]
-        is_runbook = path.startswith(runbooks.PLACE)
         try:
-            if not is_runbook and path not in self._paths:
-                if self._others is None:
-                    raise HttpError(404, f"there is nothing here; there are {', '.join(self._paths)}")
-                await self._others(scope, receive, send)
-            elif scope["method"] not in ("GET", "HEAD"):
-                raise HttpError(405, "this can only be read")
-            elif is_runbook and "text/html" in (header(scope, "accept") or ""):
-                page = runbooks.as_page(path.removeprefix(runbooks.PLACE), self._watched.addresses)
-                guards = (*FRESH, ("content-security-policy", runbooks.POLICY))
-                await answer(send, page, kind="text/html; charset=utf-8", headers=guards)
+            if path.startswith(runbooks.PLACE):
+                await _answer_runbook(scope, send, self._watched.addresses)
+            elif path == "/metrics":
+                _require_reading(scope)
+                await answer(send, await self._watched.metrics(is_local(scope)), kind=TEXT_FORMAT, headers=FRESH)
+            elif path in self._health:
+                _require_reading(scope)
+                await answer(send, f"{await self._health[path]()}\n", headers=FRESH)
+            elif self._others is None:
+                raise HttpError(404, "there is nothing here; there are /livez, /readyz, /metrics")
             else:
-                told = runbooks.as_text(path.removeprefix(runbooks.PLACE)) if is_runbook else await self._paths[path]()
-                if isinstance(told, str):
-                    await answer(send, f"{told}\n", headers=FRESH)
-                else:
-                    await answer(send, told, kind=TEXT_FORMAT, headers=FRESH)
+                await self._others(scope, receive, send)
         except HttpError as error:
             await refuse(send, error)
+
+
+class MetricsApplication:
+    """Answers the same subject's metrics behind TLS, to a caller whose certificate has the right.
+
+    Alerts link to the port that they came from. So it has the runbooks, too, for a browser without a certificate.
+    """
+
+    def __init__(self, subject: RaftServer | SharedCopycat) -> None:
+        self._watched = _watched(subject)
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Answer one request."""
+        if scope["type"] != "http":
+            return
+        try:
+            if scope["path"].startswith(runbooks.PLACE):
+                await _answer_runbook(scope, send, "")
+                return
+            if scope["path"] != "/metrics":
+                raise HttpError(404, "there is nothing here; there is /metrics")
+            _require_reading(scope)
+            if (principal := scope.get(PRINCIPAL)) is None:
+                raise HttpError(403, f"{NOT_ALLOWED}show a certificate of this cluster: `copycat certificates --users`")
+            await self._watched.require_right(principal)
+            await answer(send, await self._watched.metrics(is_trusted=True), kind=TEXT_FORMAT, headers=FRESH)
+        except HttpError as error:
+            await refuse(send, error)
+
+
+def _require_reading(scope: Scope) -> None:
+    if scope["method"] not in ("GET", "HEAD"):
+        raise HttpError(405, "this can only be read")
+
+
+async def _answer_runbook(scope: Scope, send: Send, addresses: str) -> None:
+    """Answer with a page for a browser, and with text for others. addresses: as for `runbooks.as_page`."""
+    _require_reading(scope)
+    name = scope["path"].removeprefix(runbooks.PLACE)
+    if "text/html" in (header(scope, "accept") or ""):
+        guards = (*FRESH, ("content-security-policy", runbooks.POLICY))
+        await answer(send, runbooks.as_page(name, addresses), kind="text/html; charset=utf-8", headers=guards)
+    else:
+        await answer(send, f"{runbooks.as_text(name)}\n", headers=FRESH)
 
 
 class HaltedApplication:
@@ -76,6 +112,10 @@ class HaltedApplication:
             await answer(send, "live: a restart would not help\n", headers=FRESH)
         else:
             await refuse(send, HttpError(503, f"not ready: {self._why}"))
+
+
+def _watched(subject: RaftServer | SharedCopycat) -> "WatchedServer | WatchedDirectory":
+    return WatchedServer(subject) if isinstance(subject, RaftServer) else WatchedDirectory(subject)
 
 
 class WatchedServer:
@@ -108,9 +148,32 @@ class WatchedServer:
             raise HttpError(503, f"not ready: {status.why_not_ready}")
         return f"ready: {status.leader} leads"
 
-    async def metrics(self) -> bytes:
-        """In the text format of `copycat.web.metrics`."""
-        return as_text(await self._ask(self._meter.read))
+    async def metrics(self, is_trusted: bool) -> bytes:
+        """In the text format of `copycat.web.metrics`. They name paths to a trusted caller, and to any where the
+        member's own port would."""
+        server = self.server
+
+        def read() -> list[Metric | Durations]:
+            is_open = server.certificate is None and not server.judge.is_strict
+            return self._meter.read(names_paths=is_trusted or is_open)
+
+        return as_text(await self._ask(read))
+
+    async def require_right(self, principal: Principal) -> None:
+        """Refuse whom the member's own port refuses, and who may not read metrics."""
+        server = self.server
+
+        def why_not() -> str:
+            try:
+                server.judge.check_welcome(principal)
+            except AuthenticationError as error:
+                return str(error)
+            driver = server.driver
+            why = "" if driver is None else driver.requests.administration.why_no_metrics(caller_of(principal))
+            return why and NOT_ALLOWED + why
+
+        if why := await self._ask(why_not):
+            raise HttpError(403, why)
 
     async def _ask(self, question: Callable[[], T]) -> T:
         """The answer of the server's loop. Raises HttpError when there is none in time."""
@@ -161,5 +224,11 @@ class WatchedDirectory:
             raise HttpError(503, f"not ready: {health.why_not}")
         return "ready"
 
-    async def metrics(self) -> bytes:
-        return f"# {ELSEWHERE}\n".encode() if (member := self._member) is None else await member.metrics()
+    async def metrics(self, is_trusted: bool) -> bytes:
+        member = self._member
+        return f"# {ELSEWHERE}\n".encode() if member is None else await member.metrics(is_trusted)
+
+    async def require_right(self, principal: Principal) -> None:
+        if (member := self._member) is None:  # which may be here by the time that metrics are read
+            raise HttpError(503, ELSEWHERE)
+        await member.require_right(principal)

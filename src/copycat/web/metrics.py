@@ -1,6 +1,7 @@
 """The metrics of a member. Each name exists from the start, at 0.
 
-Labels are fixed words and ids of members, never text that users choose, because that could make any number of series.
+Labels are fixed words and ids of members: text that users choose could make any number of series. The one exception is
+the path of a queue, by which workers are scaled, and only so many of these are named.
 """
 
 import asyncio
@@ -11,6 +12,7 @@ from functools import lru_cache
 from typing import Any
 
 from copycat import __version__
+from copycat.coordination.queue_machine import QueueMachine
 from copycat.errors import ClosedError, ConfigurationError
 from copycat.handle import Copycat
 from copycat.raft.core.leader import Leader
@@ -29,6 +31,9 @@ REASONS = (Reason.GAP, Reason.OVERLOADED, Reason.TOO_LARGE, Reason.MALFORMED, Re
 
 SHIPPED, OTHER = "copycat.", "other"
 """What the names of shipped types begin with, and the label of all others."""
+
+QUEUES_MAX = 100
+"""So many queues have series of their own, the first by path. The others are added up under the path ""."""
 
 BUCKET_BITS = range(16, 35)
 """Of the nanoseconds at which buckets end: from 65 µs to 17 s."""
@@ -67,12 +72,14 @@ class Meter:
     def __init__(self, server: RaftServer) -> None:
         self.server = server
         self._resources: dict[str, int] = {}
+        self._queues: list[tuple[str, int]] = []  # path and target, in order
         self._seen: object = None  # what these were counted in
 
-    def read(self) -> list[Metric | Durations]:
-        """All of it. Raises ClosedError before the server is open."""
+    def read(self, *, names_paths: bool = True) -> list[Metric | Durations]:
+        """All of it. names_paths: False adds all queues up. Raises ClosedError before the server is open."""
         server, status = self.server, self.server.status()
         driver, build = server.driver, (__version__, status.id, status.cluster_id)
+        self._look_at_resources(driver)
         return [
             *_problems(server, status),
             _one("entries_total", COUNTER, "Entries of clients that were written", server.health.history.written),
@@ -80,11 +87,22 @@ class Meter:
             *_storage(status, driver),
             *_memory(server),
             *_clients(status, driver),
-            _by("resources", GAUGE, "Resources by type", "type", self._count_resources(driver)),
+            _by("resources", GAUGE, "Resources by type", "type", self._resources),
+            *self._queue_lengths(driver, QUEUES_MAX if names_paths else 0),
             Metric("build_info", GAUGE, "Always 1: what runs here", ("version", "id", "cluster"), {build: 1}),
         ]
 
-    def _count_resources(self, driver: Driver | None) -> dict[str, int]:
+    def _queue_lengths(self, driver: Driver | None, named: int) -> Iterator[Metric]:
+        hosts = driver.executor.machines.hosts if driver is not None else {}
+        waiting, aside = Counter({"": 0}), Counter({"": 0})
+        for number, (path, target) in enumerate(self._queues):
+            if isinstance(machine := hosts[target].machine, QueueMachine):
+                for counts, length in zip((waiting, aside), machine.lengths(), strict=True):
+                    counts[path if number < named else ""] += length
+        yield _by("queue_items", GAUGE, "Items that wait; without a path: in all other queues", "path", waiting)
+        yield _by("queue_items_set_aside", GAUGE, "Items that failed too often, likewise", "path", aside)
+
+    def _look_at_resources(self, driver: Driver | None) -> None:
         """Counted again only when there are others: ids only grow, so their number and the newest one show that."""
         hosts = driver.executor.machines.hosts if driver is not None else {}
         seen = (id(hosts), len(hosts), max(hosts, default=0))
@@ -92,7 +110,8 @@ class Meter:
             names = Counter(host.machine.type_name for target, host in hosts.items() if target)
             own = {name: names.pop(name, 0) for name, _ in self.server.identity.types if name.startswith(SHIPPED)}
             self._seen, self._resources = seen, {**own, OTHER: names.total()}
-        return self._resources
+            queues = (each for each in hosts.items() if isinstance(each[1].machine, QueueMachine))
+            self._queues = sorted((host.path, target) for target, host in queues)
 
 
 def _problems(server: RaftServer, status: Status) -> Iterator[Metric | Durations]:
