@@ -20,7 +20,7 @@ echo "${{COMPREPLY[*]}}"
     ("typed", "completed"),
     [
         ("sta", "status"),
-        ("re", "remove resources revoke restore replay repair"),
+        ("re", "remove resources release revoke restore replay repair"),
         ("member pro", "promote"),
         ("get users --pre", "--prefix"),
         ("bench-", ""),

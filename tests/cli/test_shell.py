@@ -244,6 +244,62 @@ async def test_all_that_there_is_can_be_listed(cc: Copycat, run: Run) -> None:
     assert json.loads(out) == {"path": "users", "type": "map", "size": 1}
 
 
+async def test_the_items_of_a_queue_can_be_listed(cc: Copycat, run: Run) -> None:
+    mail = await cc.create("mail", DistributedQueue[str])
+    assert await run("queue", "mail") == (0, "taken: 0\n\nwaiting: 0\n\nset aside: 0\n", "")
+    for letter, delay in (("to\nnobody", 0), ("to ann", 0), ("to bob", 0), ("to carol", 3600), ("to dave", 7200)):
+        await mail.put(letter, delay=delay)
+    with suppress(LookupError):
+        async with mail.take(attempts=1):
+            raise LookupError("no\naddress")
+
+    async with mail.take():
+        _, out, _ = await run("queue", "mail", "--limit", "2")
+        _, lines, _ = await run("queue", "mail", "--json")
+
+    told = [json.loads(line) for line in lines.splitlines()]
+    ids = [str(each["id"]) for each in told]
+    assert [re.split(r"\s{3,}", re.sub(r"\d+ (s|min)\b", "T", line.strip())) for line in out.splitlines()] == [
+        ["taken: 1"],
+        ["id", "item", "attempts", "for", "by"],
+        [ids[0], "to ann", "1", "T", process_name()],
+        [""],
+        ["waiting: 3, of which the first 2"],
+        ["id", "item", "attempts", "for", "due"],
+        [ids[1], "to bob", "0", "T", "now"],
+        [ids[2], "to carol", "0", "T", "in T"],
+        [""],
+        ["set aside: 1"],
+        ["id", "item", "attempts", "last error"],
+        [ids[4], r'"to\nnobody"', "1", r'"LookupError: no\naddress"'],
+    ]
+    assert [each["state"] for each in told] == ["taken", "waiting", "waiting", "waiting", "dead"]
+    assert (told[0]["worker"], told[1]["delay"], told[4]["item"]) == (process_name(), 0, "to\nnobody")
+    assert (await run("resources"))[1].splitlines()[1] == "mail   queue   3, and 1 set aside"
+    assert json.loads((await run("resources", "--json"))[1])["set_aside"] == 1
+    await cc.create("users", DistributedMap)
+    assert await run("queue", "users") == (1, "", "copycat queue: 'users' is a map, not a queue: copycat get users\n")
+
+
+async def test_release_ends_no_session_unless_it_is_clear_which(cc: Copycat, run: Run) -> None:
+    gpus = await cc.create("gpus", DistributedSemaphore)
+    await cc.create("users", DistributedMap)
+
+    async def refusal(*words: str) -> str:
+        status, out, error = await run("release", *words)
+        assert (status, out) == (1, "")
+        return error
+
+    assert "'users' is a map, which cannot be held" in await refusal("users")
+    assert "there is no resource at 'nothing'" in await refusal("nothing")
+    assert "'gpus' is not held; nothing was released" in await refusal("gpus")
+    async with gpus.hold(limit=2) as first, gpus.hold(limit=2) as second:
+        assert "'gpus' has 2 holders: name the token of one" in await refusal("gpus")
+        assert f"is not held by token {second.token + 1}" in await refusal("gpus", str(second.token + 1))
+        assert not (await cc.access.log()).acts
+        assert not first.lost
+
+
 async def test_who_holds_and_who_waits_can_be_listed(cc: Copycat, run: Run) -> None:
     lock = await cc.create("invoices", DistributedLock)
     gpus = await cc.create("gpus", DistributedSemaphore)

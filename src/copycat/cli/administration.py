@@ -6,11 +6,12 @@ import asyncio
 from argparse import ArgumentTypeError, Namespace
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import asdict
-from datetime import datetime
+from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Any, TypeVar
 
-from copycat.access import Access, AccessLog, Grants, Mode, Right, Usage
-from copycat.cli.command import CLUSTER, JSON, Argument, SettingError, Subcommand, tell, timeout
+from copycat.access import Access, AccessLog, Grants, Mode, Record, Refusal, Right, Usage
+from copycat.cli.command import CLUSTER, JSON, Argument, SettingError, Subcommand, duration, tell, timeout
 from copycat.cli.servers import reached
 from copycat.cli.text import table
 from copycat.io.transport.tcp import TcpTransport
@@ -18,7 +19,17 @@ from copycat.io.transport.transport import Transport
 from copycat.kinds.kind import in_line
 from copycat.raft.inquiry import administer
 from copycat.raft.protocol.members import Member
-from copycat.raft.protocol.rights import OF_PATH, OF_USER, Act, in_words, names_of, place_of, quotas_in_words, team_of
+from copycat.raft.protocol.rights import (
+    OF_PATH,
+    OF_USER,
+    Act,
+    full_name,
+    in_words,
+    names_of,
+    place_of,
+    quotas_in_words,
+    team_of,
+)
 from copycat.raft.protocol.status import AccessRequest
 from copycat.util.address import Address
 from copycat.util.options import SIZES, amount_of
@@ -28,7 +39,7 @@ T = TypeVar("T")
 SETTINGS = (*CLUSTER, timeout(30.0, "how long to try (30)"))
 RIGHTS = (
     Argument("user", metavar="USER", help="the name in the user's certificate"),
-    Argument("rights", metavar="RIGHTS", help="read, write, create, lock, backup, administer; comma-separated"),
+    Argument("rights", metavar="RIGHTS", help="read, write, create, lock, backup, metrics, administer; with commas"),
     Argument("path", metavar="PATH", nargs="?", default="", help="there, and below it; without: everywhere"),
     JSON,
 )
@@ -80,17 +91,29 @@ def read_rights(text: str) -> Right:
 
 ACCESS_EPILOG = f"""\
 example: copycat access watch --members 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003
+         copycat access log --user orders --since 2h
 
 watch      refuse nothing; `copycat access log` shows what would be refused
 on         refuse what was not granted
 off        allow everything to every user
 show       list what is granted
-log        list who changed permissions, members and backups, and what was refused
+log        list who changed permissions, members and backups, and what was refused, in order of time (UTC)
 open-etcd  let in all clients of etcd again, after the last right at the path etcd was revoked
 
 JSON: mode; of show also grants, revoked and etcd_stays_closed, of log acts and refusals; of open-etcd nothing.
 
 {STATUSES}"""
+
+
+def _moment(text: str) -> datetime:
+    """Read a time, in UTC unless it names a zone, or how long ago it was. Raises ArgumentTypeError."""
+    try:
+        if text[-1:].isalpha() and text[-1] != "Z":
+            return datetime.now(UTC) - timedelta(seconds=duration(text))
+        moment = datetime.fromisoformat(text)
+    except (ValueError, OverflowError):
+        raise ArgumentTypeError(f"{text!r} is no time: write how long ago, 15m, 6h, 1d, or 2026-12-20T06:00") from None
+    return moment if moment.tzinfo else moment.replace(tzinfo=UTC)
 
 
 @Subcommand(
@@ -99,17 +122,29 @@ JSON: mode; of show also grants, revoked and etcd_stays_closed, of log acts and 
     epilog=ACCESS_EPILOG,
     arguments=(
         Argument("action", choices=[*map(str, Mode), "show", "log", "open-etcd"], help="what to do"),
+        Argument(
+            "--user", metavar="NAME", help='of the log: only what this user, or member/ID, did; "": no certificate'
+        ),
+        Argument("--since", metavar="TIME", type=_moment, help="of the log: from 2h ago, or 2026-12-20T06:00"),
+        Argument("--until", metavar="TIME", type=_moment, help="of the log: up to then"),
         JSON,
     ),
 )
 def access(options: Namespace) -> int:
     """Do it, or show it."""
+    if options.action != "log" and (options.user, options.since, options.until) != (None, None, None):
+        raise SettingError("--user, --since and --until go with `copycat access log`")
+    if options.since and options.until and options.since > options.until:
+        raise SettingError("--since is later than --until")
     if options.action == "show":
         grants = ask(options, lambda access: access.show())
         return tell(options, describe(grants), _facts(grants))
     if options.action == "log":
-        log = ask(options, lambda access: access.log())
-        return tell(options, describe_log(log), _log_facts(log))
+        whole = ask(options, lambda access: access.log())
+        is_meant = partial(_is_meant, options)
+        log = AccessLog([*filter(is_meant, whole.acts)], [*filter(is_meant, whole.refusals)])
+        nothing = "nothing was administered yet" if log == whole else "nothing of that user or time is in the log"
+        return tell(options, describe_log(log) or nothing, _log_facts(log))
     if options.action == "open-etcd":
         ask(options, lambda access: access.open_etcd())
         return tell(options, "clients of etcd need no right", {})
@@ -129,19 +164,25 @@ def describe(grants: Grants) -> str:
     return "\n".join(lines)
 
 
+def _is_meant(options: Namespace, entry: Record | Refusal) -> bool:
+    """Whether it is of the user and the time that were asked for. Times count in whole seconds, as they are shown."""
+    time = entry.time.replace(microsecond=0)
+    is_own = options.user is None or entry.caller == (options.user and full_name(options.user))
+    return is_own and (options.since or time).replace(microsecond=0) <= time <= (options.until or time)
+
+
 def describe_log(log: AccessLog) -> str:
-    """Describe what was done and refused, for a person."""
-    acts = [
-        f"{_shown(each.time)}  {in_line(each.caller)} ({each.serial or 'no certificate'}): "
-        f"{in_words(each.act, each.arguments)}"
-        for each in log.acts
-    ]
+    """Describe what was done and refused, in order of time, for a person."""
+    acts = [(each, f" ({each.serial or 'no certificate'}): {in_words(each.act, each.arguments)}") for each in log.acts]
     refusals = [
-        f"{_shown(each.time)}  {in_line(each.caller or 'a caller without a certificate')}: no right to "
-        f"{names_of(each.rights)} {place_of(each.path)}" + (f": {each.attempt}" if each.attempt else "")
+        (each, f": no right to {names_of(each.rights)} {place_of(each.path)}" + (each.attempt and f": {each.attempt}"))
         for each in log.refusals
     ]
-    return "\n".join([*acts, *refusals]) or "nothing was administered yet"
+    entries: list[tuple[Record | Refusal, str]] = [*acts, *refusals]
+    return "\n".join(
+        f"{each.time:%Y-%m-%d %H:%M:%S}Z  {in_line(each.caller or 'a caller without a certificate')}{what}"
+        for each, what in sorted(entries, key=lambda entry: entry[0].time)
+    )
 
 
 def _rows(grants: Grants) -> list[tuple[str, str, int]]:
@@ -162,10 +203,6 @@ def _log_facts(log: AccessLog) -> dict[str, Any]:
     refusals = [{**asdict(each), "rights": names_of(each.rights).split(",")} for each in log.refusals]
     entries = {"acts": [*map(asdict, log.acts)], "refusals": refusals}
     return {name: [each | {"time": each["time"].isoformat()} for each in some] for name, some in entries.items()}
-
-
-def _shown(time: datetime) -> str:
-    return f"{time:%Y-%m-%d %H:%M:%S}"
 
 
 # -- grant -------------------------------------------------------------------------------------------------------------
@@ -204,7 +241,7 @@ REVOKE_EPILOG = f"""\
 example: copycat revoke orders write orders
 
 Takes what was granted at this very path; what holds from above stays. `copycat access show` lists all grants.
-The user's sessions time out, and its programs begin new ones.
+The user's sessions end, and its programs begin new ones.
 
 JSON: user, rights and path.
 
@@ -268,7 +305,8 @@ example: copycat quota
          copycat quota set --user orders --sessions 50 --commands 1000
 
 Beyond a quota, commands are refused, except those that remove data. `set` replaces an earlier quota of the same user or
-path, and `remove` ends it. Callers without a certificate share the quota of `--user ""`.
+path, and `remove` ends it. Callers without a certificate share the quota of `--user ""`. A user who may not administer
+sees the quotas that can refuse its calls.
 
 JSON: user, path and the numbers; without set and remove a list with user, path, limits, used and refusals.
 

@@ -195,7 +195,7 @@ class _Holder:
             if status is not None:
                 return status
         when = f"in {certain:.1f} s" if certain else "now"
-        raise LockLostError(f"no contact with the cluster: another may have {self._options.name!r} {when}")
+        raise LockLostError(f"{shell.why_no_contact}; another may have {self._options.name!r} {when}")
 
     async def _wait(self, shell: Shell, stack: AsyncExitStack) -> Grant:
         """Wait for the grant, which is held until the stack is left. Raises LockTimeoutError when time is up."""

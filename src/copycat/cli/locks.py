@@ -1,11 +1,12 @@
-"""`copycat locks`: who holds locks, elections and semaphores, and who waits for them."""
+"""The commands about what sessions hold: `locks` shows who holds and who waits, `release` takes it from a holder that
+hangs, and `queue` shows the items of a queue."""
 
 import asyncio
 from argparse import Namespace
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from copycat.cli.command import JSON_LINES, Argument, Subcommand, tell
+from copycat.cli.command import JSON, JSON_LINES, Argument, Setting, Subcommand, number_in, tell
 from copycat.cli.shell import (
     CALLS_MAX,
     SETTINGS,
@@ -18,9 +19,12 @@ from copycat.cli.shell import (
     short_name,
 )
 from copycat.cli.text import table
+from copycat.coordination import DistributedQueue
 from copycat.coordination.claim_queue import LINE, LINE_MAX, UNKNOWN_AGE
-from copycat.errors import PermissionDeniedError, UnknownResourceError
-from copycat.kinds.kind import KINDS
+from copycat.coordination.queue_machine import LENGTHS
+from copycat.errors import ConfigurationError, PermissionDeniedError, ResourceTypeError, UnknownResourceError
+from copycat.kinds.kind import KINDS, in_line
+from copycat.util.options import Range
 
 EPILOG = f"""\
 example: copycat locks --members 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003
@@ -96,10 +100,13 @@ def _listed(names: list[str], count: int) -> str:
 
 
 def _since(age_ms: int) -> str:
-    if age_ms == UNKNOWN_AGE:
-        return ""
-    seconds = age_ms // 1000
-    return f" for {seconds} s" if seconds < 120 else f" for {seconds // 60} min"
+    return "" if age_ms == UNKNOWN_AGE else f" for {_lasting(age_ms / 1000)}"
+
+
+def _lasting(seconds: float | None) -> str:
+    if seconds is None:
+        return "unknown"
+    return f"{int(seconds)} s" if seconds < 120 else f"{int(seconds) // 60} min"
 
 
 def _as_dict(claim: list[int], names: Mapping[int, str]) -> dict[str, Any]:
@@ -124,7 +131,8 @@ async def _list(shell: Shell, options: Namespace) -> tuple[list[PathClaims], dic
             for each, answer in zip(some, answers, strict=True)
             if answer is not None
         ]
-    names = await shell.session_names(claim[0] for each in found for claim in (*each.holders, *each.line))
+    sessions = await shell.sessions(claim[0] for each in found for claim in (*each.holders, *each.line))
+    names = {id_: name for id_, (_, name) in sessions.items() if name}
     return found, names, "" if found else await shell.scope()
 
 
@@ -140,3 +148,158 @@ async def _ask(shell: Shell, listed: Listed) -> Any:
         return None
     except PermissionDeniedError:
         return hidden
+
+
+# -- release -----------------------------------------------------------------------------------------------------------
+
+
+RELEASE_EPILOG = f"""\
+example: copycat release invoices 213 --members 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003
+
+For a client that holds a lock and hangs. End its process instead, if you can: threads, blocking code and programs that
+it has started cannot be cancelled from here, and may work next to the following holder.
+
+This ends the session of the holder, which loses everything that it holds. Its client cancels the body of `hold()`. The
+next in line follows when the session has timed out. With TOKEN, as `copycat locks` shows it, nothing happens if the
+lock has passed on since. It needs the rights read and administer.
+
+JSON: path, token, session, name and within_ms.
+
+{STATUSES}"""
+
+
+@Subcommand(
+    summary="take a lock from a client that hangs",
+    settings=SETTINGS,
+    epilog=RELEASE_EPILOG,
+    arguments=(
+        Argument("path", metavar="NAME", help="the path of a lock, an election, a semaphore or a queue"),
+        Argument("token", metavar="TOKEN", nargs="?", type=int, help="of the holder; needed where there are several"),
+        JSON,
+    ),
+)
+def release(options: Namespace) -> int:
+    """End the session of the holder, and say whose it was."""
+    return run_in_session(options, _release)
+
+
+async def _release(shell: Shell, options: Namespace) -> int:
+    path = options.path
+    kind, handle = await shell.at(path)
+    if not kind.is_claimed:
+        raise ResourceTypeError(f"{path!r} is a {kind.name}, which cannot be held")
+    claims: list[Any] = await handle.query(LINE, LINE_MAX, what="release")
+    holding, _, holders, _ = claims
+    meant = [(session, token) for session, _, _, token in holders if options.token in (None, token)]
+    if len(meant) != 1:
+        raise ConfigurationError(f"{_why_no_holder(path, holding, options.token)}; nothing was released")
+    ((session, token),) = meant
+    timeout_ms, name = (await shell.sessions([session])).get(session, (None, ""))
+    await shell.end_session(session)
+    when = "when that has timed out" if timeout_ms is None else f"in about {timeout_ms / 1000:g} s"
+    text = f"the session of {in_line(name) or f'client {session}'} is ended: {path!r}, token {token}, passes on {when}"
+    facts = {"path": path, "token": token, "session": session, "name": name or None, "within_ms": timeout_ms}
+    return tell(options, text, facts)
+
+
+def _why_no_holder(path: str, holding: int, token: int | None) -> str:
+    if not holding:
+        return f"{path!r} is not held"
+    if token is None:
+        return f"{path!r} has {holding:,} holders: name the token of one, which copycat locks --json shows"
+    among = f" among its first {LINE_MAX} holders" if holding > LINE_MAX else ""
+    return f"{path!r} is not held by token {token}{among}: copycat locks shows who holds it now"
+
+
+# -- queue -------------------------------------------------------------------------------------------------------------
+
+
+QUEUE_EPILOG = f"""\
+example: copycat queue mail --members 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003
+
+Lists the items that workers have, the longest first; those that wait, the next first; and those that were set aside
+because they failed too often. It takes none.
+
+JSON: state (taken, waiting or dead), id, item and attempts; age in seconds, and session and worker, or delay; of a dead
+one why.
+
+{STATUSES}"""
+
+LIMIT = Setting(
+    name="limit",
+    metavar="N",
+    parse=number_in(Range(1, 1000)),
+    default=20,
+    help="so many items of each list at most (20)",
+)
+
+
+@Subcommand(
+    summary="list the items of a queue: taken, waiting and set aside",
+    settings=(*SETTINGS, STALE, LIMIT),
+    epilog=QUEUE_EPILOG,
+    arguments=(Argument("path", metavar="PATH", help="the path of a queue"), JSON_LINES),
+)
+def queue(options: Namespace) -> int:
+    """List them."""
+    lists = run_in_session(options, _items)
+    if options.json:
+        for state, (_, items) in lists.items():
+            for item in items:
+                fields = ("id", "item", "attempts", *STATES[state].fields)
+                tell(options, "", {"state": state, **{name: getattr(item, name) for name in fields}})
+        return 0
+    parts = []
+    for state, (count, items) in lists.items():
+        shown = STATES[state]
+        title = f"{shown.title}: {count:,}" + (f", of which the first {len(items):,}" if len(items) < count else "")
+        rows = [[str(each.id), in_line(each.item), str(each.attempts), *shown.cells(each)] for each in items]
+        parts.append(f"{title}\n{table(['id', 'item', 'attempts', *shown.heads], rows)}" if rows else title)
+    print("\n\n".join(parts))
+    return 0
+
+
+class ItemState(NamedTuple):
+    """The way to show items of one state. fields: what they have in JSON besides. heads, cells: the same for people."""
+
+    title: str
+    fields: tuple[str, ...]
+    heads: tuple[str, ...]
+    cells: Callable[[Any], tuple[str, ...]]
+
+
+STATES: Final = {
+    "taken": ItemState(
+        "taken",
+        ("age", "session", "worker"),
+        ("for", "by"),
+        lambda item: (_lasting(item.age), item.worker or f"session {item.session}"),
+    ),
+    "waiting": ItemState(
+        "waiting",
+        ("age", "delay"),
+        ("for", "due"),
+        lambda item: (_lasting(item.age), f"in {_lasting(item.delay)}" if item.delay else "now"),
+    ),
+    "dead": ItemState("set aside", ("why",), ("last error",), lambda item: (item.why,)),
+}
+
+
+async def _items(shell: Shell, options: Namespace) -> dict[str, tuple[int, Sequence[Any]]]:
+    """By state: how many items there are, and the first of them."""
+    kind, handle = await shell.at(options.path)
+    if not isinstance(handle, DistributedQueue):
+        raise ResourceTypeError(f"{options.path!r} is a {kind.name}, not a queue: copycat get {options.path}")
+    lengths: list[int] = await handle.query(LENGTHS, what="queue")
+    claims: list[Any] = await handle.query(LINE, 1, what="queue")
+    (waiting, aside), taken = lengths, claims[0]
+    dead = []
+    async for item in handle.dead():
+        dead.append(item)
+        if len(dead) == options.limit:
+            break
+    return {
+        "taken": (taken, await handle.taken(options.limit)),
+        "waiting": (waiting, await handle.waiting(options.limit)),
+        "dead": (aside, dead),
+    }

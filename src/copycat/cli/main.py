@@ -34,8 +34,10 @@ NAMES = {
     "remove": "shell",
     "watch": "shell",
     "resources": "shell",
+    "queue": "locks",
     "locks": "locks",
     "lock": "lock",
+    "release": "locks",
     "grant": "administration",
     "revoke": "administration",
     "access": "administration",
@@ -69,6 +71,7 @@ ELSEWHERE = {
     "del": "remove",
     "members": "member",
     "run": "lock",
+    "unlock": "release",
 }
 """What people type who know other tools."""
 

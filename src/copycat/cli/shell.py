@@ -10,6 +10,7 @@ import asyncio
 import sys
 from argparse import Namespace
 from collections.abc import Callable, Coroutine, Iterable
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypeVar
 
@@ -42,7 +43,7 @@ from copycat.errors import (
 from copycat.io.serializer import Serializer
 from copycat.kinds.kind import KINDS, Asked, ResourceKind, json_or_text
 from copycat.kinds.notation import read_key, read_value, show_key, show_value
-from copycat.raft.protocol.rights import Right
+from copycat.raft.protocol.rights import Act, Right
 from copycat.resource.guard import Guard
 from copycat.resource.operations import GET, LIST, PAGE_MAX, RIGHTS, SOME_SESSIONS, Entry
 from copycat.resource.resource import Resource
@@ -133,6 +134,15 @@ class Shell(CopycatClient):
         """See `RaftClient.certain_for`."""
         return self._session.certain_for
 
+    @property
+    def why_no_contact(self) -> str:
+        """See `RaftClient.why_no_contact`."""
+        return self._session.why_no_contact
+
+    async def end_session(self, session_id: int) -> None:
+        """Have the cluster end the session of another client. Raises as `RaftClient.administer`."""
+        await self._session.administer(Act.END_SESSION, session_id, timeout=self._timeout)
+
     async def at(self, path: str) -> tuple[ResourceKind, Resource]:
         """Find what is at the path: of which kind, and a handle on it. Creates nothing.
 
@@ -161,7 +171,7 @@ class Shell(CopycatClient):
         kind, handle = await self.at(path)
         if not isinstance(handle, Claimant):
             raise ResourceTypeError(f"--guard: {path!r} is a {kind.name}, which cannot be held")
-        return handle.by_token(token)
+        return handle._by_token(token)
 
     async def entry_of(self, path: str) -> Entry | None:
         """Return what the catalog has on the path; None if there is nothing."""
@@ -195,17 +205,18 @@ class Shell(CopycatClient):
             return ""
         return "" if rights & Right.READ else " that this user has a right to"
 
-    async def session_names(self, ids: Iterable[int]) -> dict[int, str]:
-        """Return what people call these sessions. Nothing where this user may not know, or the servers do not."""
-        names: dict[int, str] = {}
+    async def sessions(self, ids: Iterable[int]) -> dict[int, tuple[int, str]]:
+        """Return the timeout in ms and the name of these sessions. Nothing where this user may not know, or the servers
+        do not."""
+        found: dict[int, tuple[int, str]] = {}
         wanted = [*dict.fromkeys(ids)]
         for start in range(0, len(wanted), PAGE_MAX):
             try:
                 rows = await self._query(SOME_SESSIONS, (wanted[start : start + PAGE_MAX],), ..., "names of sessions")
             except (PermissionDeniedError, NotYetSupportedError):
                 break
-            names |= {id_: name for id_, _, name in rows if name}
-        return names
+            found |= {id_: (timeout_ms, name) for id_, timeout_ms, name in rows}
+        return found
 
 
 class StaleShell(Shell):
@@ -456,7 +467,7 @@ example: copycat resources --members 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:500
 Prints the path of each resource, its type, and how many keys, members or items it has. Types of your own are shown with
 their full names.
 
-JSON: path, type and size.
+JSON: path, type and size; of a queue also set_aside, the number of items that failed too often.
 
 {STATUSES}"""
 
@@ -474,38 +485,53 @@ def resources(options: Namespace) -> int:
     """List them."""
     found, scope = run_in_session(options, _list)
     if options.json:
-        for path, kind, size in found:
-            tell(options, "", {"path": path, "type": kind, "size": None if size == UNREADABLE else size})
+        for path, kind, size, aside in found:
+            facts = {"path": path, "type": kind, "size": None if size == UNREADABLE else size}
+            tell(options, "", facts if aside is None else facts | {"set_aside": aside})
     elif found:
-        rows = [[path, kind, f"{size:,}" if isinstance(size, int) else size or ""] for path, kind, size in found]
-        print(table(["path", "type", "size"], rows))
+        print(table(["path", "type", "size"], [[path, kind, _sizes_in_words(*sizes)] for path, kind, *sizes in found]))
     else:
         where = f" whose paths begin with {options.prefix!r}" if options.prefix else "" if scope else " yet"
         print(f"there are none{scope}{where}")
     return 0
 
 
-async def _list(shell: Shell, options: Namespace) -> tuple[list[tuple[str, str, int | str | None]], str]:
-    """Path, type and size of each; None for a type without a size, UNREADABLE where this user may not know. And the
-    scope of the list."""
+Sizes = tuple[int | str | None, int | None]
+"""How much a resource has: None for a type without a size, UNREADABLE where this user may not know. And of a queue how
+many items are set aside."""
+
+
+def _sizes_in_words(size: Any, aside: Any) -> str:
+    return (f"{size:,}" if isinstance(size, int) else size or "") + (f", and {aside:,} set aside" if aside else "")
+
+
+async def _list(shell: Shell, options: Namespace) -> tuple[list[tuple[str, str, *Sizes]], str]:
+    """Path, type and sizes of each; and the scope of the list."""
     there = await shell.entries(options.prefix)
-    rows: list[tuple[str, str, int | str | None]] = []
+    rows: list[tuple[str, str, *Sizes]] = []
     for start in range(0, len(there), CALLS_MAX):
         some = there[start : start + CALLS_MAX]
-        sizes = await asyncio.gather(*(_size(shell, each) for each in some))
-        rows += [(each.path, short_name(each.type_name), size) for each, size in zip(some, sizes, strict=True)]
+        found = await asyncio.gather(*(_sizes(shell, each) for each in some))
+        rows += [(each.path, short_name(each.type_name), *sizes) for each, sizes in zip(some, found, strict=True)]
     return rows, "" if rows else await shell.scope()
 
 
-async def _size(shell: Shell, listed: Listed) -> int | str | None:
+async def _sizes(shell: Shell, listed: Listed) -> Sizes:
     kind = KINDS.get(listed.type_name)
     if kind is None or not kind.is_sized:
-        return None
+        return None, None
     if not listed.is_readable:
-        return UNREADABLE
+        return UNREADABLE, None
     try:
-        return await kind.size(await shell.get(listed.path, kind.handle))
+        handle = await shell.get(listed.path, kind.handle)
+        if kind.name == "queue":
+            from copycat.coordination.queue_machine import LENGTHS  # which a cluster without queues need not wait for
+
+            with suppress(NotYetSupportedError):
+                lengths: list[int] = await handle.query(LENGTHS, what="resources")
+                return lengths[0], lengths[1]
+        return await kind.size(handle), None
     except UnknownResourceError:  # deleted meanwhile
-        return None
+        return None, None
     except PermissionDeniedError:
-        return UNREADABLE
+        return UNREADABLE, None
