@@ -31,10 +31,11 @@ from copycat.raft.client.options import ClientState
 from copycat.raft.server.status import KINDS
 from copycat.resource import StateMachine, command
 from copycat.web.console import POLICY, Console
-from copycat.web.overview import TITLES
+from copycat.web.overview import REFUSING, TITLES
 from tests.io.transport.support import wait_until
 from tests.raft.server.users import ClusterOfUsers
 from tests.web.support import HOST, Response, ask
+from tests.wording import phrases
 
 Cluster = tuple[CopycatReplica, Copycat]
 
@@ -440,6 +441,20 @@ async def test_a_queue_shows_what_waits_and_what_failed_too_often(console: Conso
 
     shown = await read(console, "resource", path="mail")
     assert (shown["items"], shown["dead"], shown["holders"]) == (1, [], [])
+    assert ([(each["text"], each["delay_ms"]) for each in shown["next"]], shown["taken"]) == ([('"to bob"', 0)], [])
+    async with mail.take():
+        while not (shown := await read(console, "resource", path="mail"))["taken"]:  # noqa: ASYNC110  # it may lag
+            await asyncio.sleep(0.01)
+    assert ([(each["text"], each["attempts"]) for each in shown["taken"]], shown["next"]) == ([('"to bob"', 1)], [])
+
+
+async def test_each_part_of_the_page_says_what_it_shows_and_all_in_plain_words(console: Console) -> None:
+    page = (await ask(console, "/")).text
+    scripts = [(await ask(console, f"/{name}.js")).text for name in ("script", "runbooks")]
+
+    assert page.count("<section") == len(re.findall(r'</h2>\s*<p class="about">[A-Z][^<]+\.</p>', page)) == 6
+    code = re.sub(r"(?m)(?:^|  )// .*$", "", "\n".join([page, *scripts, *TITLES.values(), *REFUSING.values()]))
+    assert [found[0] for found in phrases().finditer(code)] == []
 
 
 async def test_looking_creates_nothing(console: Console) -> None:

@@ -19,7 +19,7 @@ import copycat
 from copycat import CopycatReplica, open_all
 from copycat.atomic import DistributedCounter
 from copycat.collections import DistributedMap
-from copycat.coordination import DistributedLeaderElection, DistributedLock, DistributedTopic
+from copycat.coordination import DistributedLeaderElection, DistributedLock, DistributedQueue, DistributedTopic
 from copycat.errors import CopycatError, PermissionDeniedError
 from copycat.kinds.kind import PageReader
 from copycat.raft.core.config import RaftConfig
@@ -101,6 +101,10 @@ async def fill(first: Any, second: Any, scheduler: Any, stack: AsyncExitStack) -
     await (await first.create("flags", DistributedMap)).put("new-checkout", True)
     await (await first.create("visits", DistributedCounter)).add(18_204)
     await (await first.create("prices", DistributedTopic)).on_message(print)
+    mail = await scheduler.create("mail", DistributedQueue[str])
+    for letter, delay in (("to ann", 0), ("to bob", 0), ("to carol", 3600)):
+        await mail.put(letter, delay=delay)
+    stack.enter_context(taken(mail.take()))
     for client in (first, second):
         lock = await client.create("invoices", DistributedLock)
         stack.enter_context(taken(lock.hold()))
@@ -266,6 +270,25 @@ def test_the_page_shows_the_runbook_of_every_problem(site: Site, browser: Browse
     assert not re.search(r"`|\*\*|\]\(|^\d\. .*\n?\d\. ", text), "Markdown that the page does not know"
 
 
+def test_a_link_to_a_runbook_leads_to_it_also_in_another_tab(site: Site, browser: Browser) -> None:
+    browser.open(site.url)
+    browser.open(browser.wait_for("document.querySelector('#state a')?.href"))
+
+    assert browser.wait_for("document.querySelector('dialog[open]')?.innerText").startswith("No spare")
+
+
+def test_a_queue_shows_who_has_which_item_and_which_are_next(site: Site, browser: Browser) -> None:
+    browser.look(width=1280)
+    browser.open(f"{site.url}?open=mail")
+    browser.wait_for("document.getElementById('content')?.innerText.includes('Taken')")
+
+    rows = browser.run("return [...document.querySelectorAll('#content tbody tr')].map(row => row.innerText)")
+    taken, ready, later = (row.split("\t") for row in rows)
+    assert (taken[:2], taken[3:]) == (['"to ann"', "scheduler"], ["1 time", "Release…"])
+    assert (ready[::2], later[0], later[2][:3]) == (['"to bob"', "Now"], '"to carol"', "In ")
+    assert browser.complaints() == []
+
+
 def test_a_map_is_searched_and_paged(site: Site, browser: Browser) -> None:
     browser.look(width=1280)
     browser.open(f"{site.url}?open=users")
@@ -331,7 +354,7 @@ def test_who_may_see_little_is_told_so_and_not_that_all_is_well_or_empty(
     monkeypatch.setattr(source, "ask", refuse)
     browser.open(site.url)
     browser.wait_for("document.body.innerText.includes('There are none that you may see.')")
-    browser.wait_for("document.getElementById('state').innerText.includes('only those see who may administer')")
+    browser.wait_for("document.getElementById('state').innerText.includes('Only users who may administer')")
     assert browser.text.count("You may not see this.") == 2
     assert not any(each in browser.text for each in ("All members are well", "There are no resources yet"))
     browser.complaints()  # of sessions, which it may not list

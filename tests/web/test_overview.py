@@ -129,7 +129,7 @@ def test_a_leader_is_told_of_once_though_members_hear_of_it_later() -> None:
 def test_each_quota_is_shown_with_what_its_leader_has_counted() -> None:
     rows = [["path/shop", [10, 0, 0, 5], [7, 0, 0, 2], 3], ["user/", [0, 0, 4, 0], [0, 0, 4, 0], 0]]
 
-    assert found_quotas([{"details": {}}, {"details": {"quotas": rows}}, {}]) == [
+    assert found_quotas(rows) == [
         {"team": "path shop", "shares": {"entries": [7, 10], "commands a second": [2, 5]}, "refusals": 3},
         {"team": "callers without a certificate", "shares": {"sessions": [4, 4]}, "refusals": 0},
     ]

@@ -15,7 +15,15 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, Protocol
 
 from copycat.client import CopycatClient
-from copycat.errors import ClosedError, ConfigurationError, NoLeaderError, TooLargeError, application_error
+from copycat.errors import (
+    ClosedError,
+    ConfigurationError,
+    CopycatError,
+    NoLeaderError,
+    PermissionDeniedError,
+    TooLargeError,
+    application_error,
+)
 from copycat.raft.client.client import RaftClient
 from copycat.raft.client.stale import StaleClient
 from copycat.raft.inquiry import Answers, administer, ask, change_members, has_answered, summary, why_refused
@@ -53,6 +61,9 @@ class Source(Protocol):
     async def statuses(self, details: Details) -> tuple[str, Answers]:
         """Ask each member of the cluster about itself, with these details; returns who was asked, and the answers by
         id."""
+
+    async def own_quotas(self) -> list[Any]:
+        """The quotas of a reader who may not see all, as rows of `Quotas.usage`; none while they cannot be asked."""
 
     async def hand_over(self, member: str) -> None:
         """Let this member lead."""
@@ -105,6 +116,10 @@ class MemberSource:
         names = [each.id for each in others]
         return own["id"], dict(sorted({own["id"]: own, **dict(zip(names, answers, strict=True))}.items()))
 
+    async def own_quotas(self) -> list[Any]:
+        """See `Source.own_quotas`. A member sees all."""
+        return []
+
     async def hand_over(self, member: str) -> None:
         """See `Source.hand_over`."""
         loop, asked = _loop_of(self._server), ChangeRequest(Change.TRANSFER, member)
@@ -141,6 +156,7 @@ class ClientSource:
 
     def __init__(self, client: RaftClient) -> None:
         self._client = client
+        self._gets_quotas = True
 
     async def ask(self, questions: Sequence[Question]) -> list[Any]:
         """See `Source.ask`."""
@@ -157,6 +173,21 @@ class ClientSource:
         """See `Source.statuses`."""
         loop = _loop_of(self._client)
         return "", await run_on(loop, self._client.statuses(STATUS_SECONDS, details), seconds=ANSWER_SECONDS)
+
+    async def own_quotas(self) -> list[Any]:
+        """See `Source.own_quotas`."""
+        if not self._gets_quotas:
+            return []
+        loop = _loop_of(self._client)
+        try:
+            work = self._client.administer(Act.QUOTAS, timeout=ANSWER_SECONDS)
+            rows: list[Any] = (await run_on(loop, work, seconds=ANSWER_SECONDS + 1))["usage"]
+        except PermissionDeniedError:  # by an earlier release, which logs each attempt
+            self._gets_quotas = False
+            return []
+        except (CopycatError, TimeoutError):
+            return []
+        return rows
 
     async def hand_over(self, member: str) -> None:
         """See `Source.hand_over`."""
@@ -254,7 +285,7 @@ TOLD: Final = {"no_spare": "one more loss stops all writes; "}
 BEGINS_WITH_A_MEMBER: Final = ("left_behind", "unreachable")
 """Names stay as they are; all other sentences begin with a capital."""
 
-UNREACHABLE_TODO: Final = "See whether its process runs, is suspended or hangs, and start it again."
+UNREACHABLE_TODO: Final = "Check whether its process runs, is suspended or hangs, and start it again."
 RUNBOOKS: Final = {"unreachable": "a-member-does-not-answer", REFUSED: ""}
 """Of problems that have none by their own name, or none at all."""
 
@@ -275,17 +306,22 @@ async def overview(source: Source) -> dict[str, Any]:
     own = present.get(seen_from) or next(iter(present.values()), {})
     last = max((answer.get("last_index", 0) for answer in present.values()), default=0)
     addresses: Mapping[str, str] = own.get("members", {})
+    is_hidden = bool(present) and not any("members" in answer for answer in present.values())
+    told = (answer.get("details", {}).get("quotas") for answer in present.values())
+    quotas: list[Any] = next(filter(None, told), [])
+    if is_hidden and cluster["leader"] is not None:
+        quotas = await source.own_quotas()
     return {
         "cluster": own.get("cluster_id", "")[:8],
         "seen_from": seen_from,
         "time_ms": time.time_ns() // 1_000_000,
         "leader": cluster["leader"],
         "term": cluster["term"],
-        "hidden": bool(present) and not any("members" in answer for answer in present.values()),
+        "hidden": is_hidden,
         "problems": found_problems(cluster),
         "incidents": found_incidents(present.values()),
         "history": found_history(present.values()),
-        "quotas": found_quotas(present.values()),
+        "quotas": found_quotas(quotas),
         "members": [_member(name, answer, addresses.get(name, ""), last) for name, answer in answers.items()],
     }
 
@@ -405,10 +441,9 @@ def found_history(answers: Iterable[Answer]) -> list[list[float | None]]:
     return [found[at] for at in sorted(found)]
 
 
-def found_quotas(answers: Iterable[Answer]) -> list[dict[str, Any]]:
+def found_quotas(rows: Iterable[Any]) -> list[dict[str, Any]]:
     """Return for each quota whose it is, how much is used of each number that it has, and how often something was
     refused."""
-    rows: list[Any] = next((found for answer in answers if (found := answer.get("details", {}).get("quotas"))), [])
     return [
         {
             "team": quotas_in_words(team),

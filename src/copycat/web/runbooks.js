@@ -33,7 +33,7 @@ function blocks(markdown) {
 }
 
 function runbookLink(name, label) {
-  return el("a", { href: `#${name}`, "data-id": `runbook ${name}`, click: event => { event.preventDefault(); showRunbook(name); } }, label);
+  return el("a", { href: `?${new URLSearchParams({ runbook: name })}`, "data-id": `runbook ${name}`, click: event => { event.preventDefault(); showRunbook(name); } }, label);
 }
 
 async function showRunbook(name) {
@@ -48,3 +48,7 @@ async function showRunbook(name) {
 }
 
 $("runbook-close").addEventListener("click", () => $("runbook").close());
+
+// A link that was opened in another tab, or sent to a colleague.
+const linked = new URLSearchParams(location.search).get("runbook");
+if (linked) showCluster().catch(() => {}).then(() => showRunbook(linked));

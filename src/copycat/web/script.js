@@ -107,10 +107,10 @@ function endSession(label, id, name, timeout) {
   return button("end session", id, label, {
     about: who,
     title: `End the session of ${who}?`,
-    text: `Members will stop answering it. It notices that, stops its work, and loses all that it holds. Then whoever is next in line follows${timeout ? `, within about ${duration(timeout)}` : ""}.`,
+    text: `The client stops its work, and loses everything that it holds. The next in line follows${timeout ? `, within about ${duration(timeout)}` : ""}.`,
     warning: "If you are not sure, end its process first"
       + (host ? `: it is process ${process} (${program}) on ${host}. ` : ". ")
-      + "Threads, blocking code and programs that it has started cannot be cancelled from here: they may go on beside the next one.",
+      + "Threads, blocking code and programs that it has started cannot be cancelled from here: they may keep working next to the following holder.",
     go: "End session",
     done: () => ending.add(id),
   });
@@ -128,7 +128,7 @@ function headline({ problems, leader, others, hidden }) {
   const [worst, ...rest] = problems;
   const level = !worst ? (hidden ? "" : "good") : worst.stops_writes ? "bad" : "warn";
   $("state").className = `state ${level}`;
-  if (!worst && hidden) return [el("div", {}, el("strong", {}, `${leader} leads`), el("p", {}, "How the members are, only those see who may administer the cluster."))];
+  if (!worst && hidden) return [el("div", {}, el("strong", {}, `${leader} leads`), el("p", {}, "Only users who may administer the cluster see how its members are."))];
   const since = worst?.since_ms ? ` Since ${clock(worst.since_ms)}.` : "";
   return [
     el("svg", { viewBox: "0 0 24 24", "aria-hidden": "true" },
@@ -144,7 +144,7 @@ function headline({ problems, leader, others, hidden }) {
 function waits({ waits: found, more }) {
   if (!found.length) return [];
   const who = each => each.name || `session ${each.session}`;
-  const since = each => (each.age_ms === null ? "for longer than this member runs" : `for ${duration(each.age_ms)}`);
+  const since = each => (each.age_ms === null ? "since before this member started" : `for ${duration(each.age_ms)}`);
   const held = each => (each.holding === 1 ? `${who(each)} has held it ${since(each)}` : `${number(each.holding)} hold it, ${who(each)} ${since(each)}`);
   const link = each => el("a", { href: `?${new URLSearchParams({ open: each.path })}#resources`, "data-id": `wait ${each.path}`, click: event => {
     event.preventDefault();
@@ -153,7 +153,7 @@ function waits({ waits: found, more }) {
   } }, each.path);
   return el("div", { class: "notice" },
     found.map(each => el("p", {}, link(each), `: ${held(each)}, and ${counted(each.waiting, "waits", "wait")}.`)),
-    el("p", {}, more ? `So it is with ${number(more)} more. ` : null, runbookLink("nothing-is-wrong-and-a-program-waits", "What to do if that is too long")));
+    el("p", {}, more ? `The same holds for ${number(more)} more. ` : null, runbookLink("nothing-is-wrong-and-a-program-waits", "What to do if that is too long")));
 }
 
 async function showWaits() {
@@ -222,7 +222,7 @@ function role(member, cluster) {
 
 // What is told of a member that answers: what it is called, by what it is known, and how it is said.
 const FACTS = [
-  ["Log", "lag", lag => (lag < 100 ? "Level" : `${number(lag)} behind`)],
+  ["Log", "lag", lag => (lag < 100 ? "Up to date" : `${number(lag)} behind`)],
   ["Flush, p99", "flush_ms", ms => (ms < 0.1 ? "< 0.1 ms" : `${ms.toFixed(1)} ms`)],
   ["Free disk", "free_bytes", bytes],
   ["Memory", "memory_bytes", bytes],
@@ -243,7 +243,7 @@ function members(cluster) {
         about: member.id, title: `Let ${member.id} lead?`, text: "Writes pause for less than a second.", go: "Let it lead",
       }) : null,
       member.id === cluster.seen_from ? button("snapshot", null, "Snapshot", {
-        about: member.id, title: `Have ${member.id} take a snapshot?`, text: "It goes on serving meanwhile, and needs less of its log then.", go: "Take it",
+        about: member.id, title: `Have ${member.id} take a snapshot?`, text: "It keeps serving meanwhile, and can shorten its log afterwards.", go: "Take it",
       }) : null].filter(Boolean)];
   }), "stack");
 }
@@ -293,13 +293,13 @@ function brief(resource) {
     case "queue": return counted(told, "item waits", "items wait");
   }
   const [holding, waiting] = told;
-  const held = resource.type === "election" ? (holding ? "Led" : "Nobody leads")
+  const held = resource.type === "election" ? (holding ? "Led" : "No leader")
     : resource.type === "lock" ? (holding ? "Held" : "Free") : holding ? `${number(holding)} hold` : "Free";
   return waiting ? `${held}, ${counted(waiting, "waits", "wait")}` : held;
 }
 
 function resources(found) {
-  if (!found.resources.length) return el("p", { class: "soft" }, found.hidden ? "There are none that you may see." : found.prefix ? "No path begins so." : "There are no resources yet.");
+  if (!found.resources.length) return el("p", { class: "soft" }, found.hidden ? "There are none that you may see." : found.prefix ? "No path begins with that." : "There are no resources yet.");
   return [
     ...found.resources.map(each => el("button", {
       "data-id": each.path, "aria-current": String(each.path === opened.path), click: () => openResource(each.path),
@@ -340,34 +340,46 @@ function pager(found, count) {
 function claims(found) {
   const verb = found.type === "election" ? "leads" : "holds it";
   const who = claim => claim.name || `Session ${claim.session}`;
-  const age = claim => (claim.age_ms === null ? "longer than this member runs" : duration(claim.age_ms));
+  const age = claim => (claim.age_ms === null ? "longer than this member has run" : duration(claim.age_ms));
   const detail = claim => `${claim.name ? `session ${claim.session} · ` : ""}token ${number(claim.token)}`;
   const one = found.holders.length === 1 && found.type !== "queue" ? found.holders[0] : null;
   return [
     one ? el("div", { class: "head" }, el("div", {}, el("p", {}, el("b", {}, `${who(one)} ${verb}`), `, ${one.age_ms === null ? "" : "for "}${age(one)}`), el("p", { class: "soft" }, detail(one))), endSession("Release…", one.session, one.name)) : null,
     !one && found.holders.length ? table(["Holder", "For", "Token", ""], found.holders.map(each => [who(each), age(each), number(each.token), endSession("Release…", each.session, each.name)]), "stack") : null,
-    !found.holders.length && found.type !== "queue" ? el("p", {}, found.type === "election" ? "Nobody leads." : "Nobody holds it.") : null,
+    !found.holders.length && found.type !== "queue" ? el("p", {}, found.type === "election" ? "There is no leader." : "It is free.") : null,
     found.line.length ? [el("h4", {}, `In line: ${number(found.waiting)}`), table(["Client", "Waits for"], found.line.map(each => [who(each), age(each)]), "stack")] : null,
   ].flat().filter(Boolean);
 }
 
+// Members of an earlier release list neither what is taken nor what is next.
+function items(found) {
+  const list = (title, heads, some, cells) => (some.length ? [el("h4", {}, title), table(["Item", ...heads], some.map(each => [value(each), ...cells(each)]), "stack")] : []);
+  const age = each => (each.age_ms === null ? null : duration(each.age_ms));
+  const tried = each => (each.attempts ? counted(each.attempts, "time", "times") : null);
+  const idle = found.line.length ? `, and ${counted(found.waiting, "worker waits", "workers wait")} for one` : "";
+  return [
+    el("p", {}, `${counted(found.items, "item waits", "items wait")}${idle}.`),
+    ...claims({ ...found, holders: found.taken.length ? [] : found.holders, line: [] }),
+    ...list("Taken", ["By", "For", "Tried", ""], found.taken, each => [each.name || `Session ${each.session}`, age(each), tried(each), endSession("Release…", each.session, each.name)]),
+    ...list("Next", ["Waits for", "Due", "Tried"], found.next, each => [age(each), each.delay_ms ? `In ${duration(each.delay_ms)}` : "Now", tried(each)]),
+    ...list("Set aside: failed too often", ["Tried", "Last error"], found.dead, each => [tried(each), each.why])];
+}
+
 function content(found) {
   if ("entries" in found) {
-    if (!found.entries.length) return [el("p", { class: "soft" }, opened.prefix ? "No key begins so." : "It is empty.")];
+    if (!found.entries.length) return [el("p", { class: "soft" }, opened.prefix ? "No key begins with that." : "It is empty.")];
     return [table(["Key", "Value"], found.entries.map(each => [el("code", {}, each.key), value(each)])), pager(found, found.entries.length)];
   }
   if ("members" in found) {
-    if (!found.members.length) return [el("p", { class: "soft" }, opened.prefix ? "No member begins so." : "It is empty.")];
+    if (!found.members.length) return [el("p", { class: "soft" }, opened.prefix ? "No member begins with that." : "It is empty.")];
     return [table(["Member"], found.members.map(each => [el("code", {}, each)])), pager(found, found.members.length)];
   }
   if ("value" in found) return [found.value === null ? el("p", { class: "soft" }, "No value is set.") : value(found.value)];
   if ("number" in found) return [el("p", { class: "big" }, number(found.number))];
   if ("listeners" in found) return [el("p", {}, `${counted(found.listeners, "handle listens", "handles listen")}. What is published is not kept.`)];
-  if ("items" in found) return [
-    el("p", {}, `${counted(found.items, "item waits", "items wait")}.`), ...claims(found),
-    ...(found.dead.length ? [el("h4", {}, "Failed too often"), table(["Item", "Tried", "Last error"], found.dead.map(each => [value(each), counted(each.attempts, "time", "times"), each.why]))] : [])];
+  if ("items" in found) return items(found);
   if ("holders" in found) return claims(found);
-  return [el("p", { class: "soft" }, "This is a state machine of your own. `copycat inspect` shows what it holds.")];
+  return [el("p", { class: "soft" }, "This is a state machine of your own. ", el("code", {}, "copycat inspect"), " shows what it holds.")];
 }
 
 function resource(found) {
@@ -403,7 +415,7 @@ async function showResource() {
 const listed = { befores: [0] };
 
 function sessions(found) {
-  if (!found.sessions.length) return el("p", { class: "soft" }, found.name ? "No client is called so." : "No client has a session.");
+  if (!found.sessions.length) return el("p", { class: "soft" }, found.name ? "No client has such a name." : "No client has a session.");
   const heard = each => (each.silent_ms === undefined ? null : each.silent_ms < 1000 ? "Just now" : `${duration(each.silent_ms)} ago`);
   const rows = found.sessions.map(each => [el("b", {}, each.name || `Session ${each.id}`), each.member, heard(each), each.holds?.join(", "), endSession("End…", each.id, each.name, each.timeout_ms)]);
   const turn = change => () => { change(); soon(showSessions); };
@@ -453,7 +465,7 @@ function noAnswer(error) {
   document.body.classList.add("stale");
   const why = error.isAnswer ? error.message  // a browser's own words are about fetch and signals
     : error.name === "TimeoutError" ? `It has said nothing for ${PATIENCE_SECONDS} s` : "This browser cannot connect to it";
-  const todo = "What is below is as it was last. See whether this member runs, and open the console of another.";
+  const todo = "The page shows its last answer. Check whether this member runs, and open the console of another.";
   show($("state"), { problems: [{ title: "This member does not answer", text: why, todo, stops_writes: true }] }, headline);
 }
 
