@@ -85,7 +85,9 @@ class Access(Wrapper):
         )
 
     def quotas(self) -> list[Usage]:
-        """All quotas, and how much of each is used."""
+        """All quotas, and how much of each is used. A user who may not administer gets those that can refuse its calls:
+        its own, and those at, above and below the paths where it has a right.
+        """
         return self._wait(self._awaited.quotas)
 
     def show(self) -> Grants:
