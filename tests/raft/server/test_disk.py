@@ -245,6 +245,24 @@ def test_a_command_waits_for_room_within_its_time_and_is_then_executed_once() ->
     simulate(scenario, storage=STORAGE, seed=4)
 
 
+@pytest.mark.parametrize("left", [MARK // 2, 0], ids=["below the mark", "no byte"])
+@pytest.mark.parametrize("seconds", [5.0, 5.2, 5.4, 5.6, 5.8])
+def test_commands_are_served_within_a_second_when_there_is_room_again(left: int, seconds: float) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        _, users = await opened(cluster)
+        fill(cluster, left=left)
+        await asyncio.sleep(A_LOOK if left else 0)
+        waiting = users.put("ann", 41)
+        await asyncio.sleep(seconds)
+        assert not waiting.done()
+
+        fill(cluster, left=100 * MARK)
+
+        await asyncio.wait_for(waiting, 1)
+
+    simulate(scenario, storage=STORAGE, seed=3)
+
+
 def test_sessions_live_begin_and_end_without_room_and_timers_fire() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, users = await opened(cluster, session_timeout=2.0)
@@ -558,7 +576,7 @@ def test_nobody_looks_where_it_is_switched_off_or_nothing_is_kept(storage: Stora
 
 
 def test_a_disk_that_cannot_tell_stops_nothing_and_is_asked_again(caplog: pytest.LogCaptureFixture) -> None:
-    answers: list[int | None] = [None, None, KIBIBYTE, None, 2 * MARK]
+    answers: list[int | None] = [None, None, *[KIBIBYTE] * 4, None]  # one that is full is asked more often
 
     class Silent(FaultyDisk):
         def free_space(self, path: str) -> int:

@@ -112,6 +112,7 @@ class DiskThread:
 
 
 RETRY_SECONDS = 1.0  # between two attempts at what trouble of the host has stopped
+ROOM_SECONDS = 0.3  # between two looks for room: clients try again after half a second, and are served within one
 
 
 class PatientWorker:
@@ -178,6 +179,12 @@ class RegularJob:
             if not self._is_under_way:
                 self._is_under_way = True
                 self._worker.submit(self._do, self._tell)
+
+    def hurry(self, seconds: float) -> None:
+        """Do it next after so many seconds, and not at the beat."""
+        if self._timer is not None and not self._is_closed:
+            self._timer.cancel()
+            self._timer = asyncio.get_running_loop().call_later(seconds, self.start)
 
     def _do(self) -> object:
         try:
@@ -337,7 +344,7 @@ class Flusher:
             return
         if flush is self._cleared_by:
             self._clearing, self._cleared_by = True, None
-        self._wait = loop.call_later(RETRY_SECONDS, self._try_again)
+        self._wait = loop.call_later(ROOM_SECONDS if is_full(trouble) else RETRY_SECONDS, self._try_again)
 
     def _try_again(self) -> None:
         self._wait = None
@@ -479,6 +486,8 @@ class DiskSpace:
         if error is None:
             self._is_told = False
             self._judge(self._found)
+            if self._own is not None:
+                self._looks.hurry(ROOM_SECONDS)
         elif not self._is_told:
             self._is_told = True
             self.free_bytes, self._own, self._is_short = None, None, False
