@@ -2,8 +2,10 @@
 
 import asyncio
 import io
+import pickle
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from importlib import import_module
 from pathlib import Path
@@ -14,7 +16,8 @@ from unittest.mock import patch
 import pytest
 
 from copycat.blocking import DistributedCache
-from copycat.plugins import Location
+from copycat.errors import ConfigurationError, LockLostError, LockTimeoutError, TooLargeError
+from copycat.plugins import Location, Parts
 from tests.test_docs import ROOT, blocks
 
 pytest.importorskip("django")
@@ -96,12 +99,179 @@ def test_all_threads_have_one_handle_on_a_cache(place: Location) -> None:
 
 def test_what_is_too_large_is_not_kept_nor_is_what_it_was_to_replace(place: Location) -> None:
     cache = caches["small"]
-    cache.set("page", "old")
+    cache.set("other", 1)
 
-    for size in (2000, 1 << 20):
+    for size in (2000, 1 << 20, 17 << 20):
+        cache.set("page", "old")
         cache.set("page", "x" * size)
-        assert cache.get("page") is None
+        assert cache.get_many(["page", "other"]) == {"other": 1}
     assert place.handle("small", DistributedCache).figures().limit_bytes == 1000
+
+
+LARGE = bytes(range(256)) * 4096
+"""Too much for one entry: it has nine parts when it is pickled."""
+WRITES: dict[str, Callable[[Any], object]] = {
+    "set": lambda cache: cache.set("large", LARGE),
+    "aset": lambda cache: asyncio.run(cache.aset("large", LARGE)),
+    "add": lambda cache: cache.add("large", LARGE),
+    "set_many": lambda cache: cache.set_many({"large": LARGE}),
+    "get_or_set": lambda cache: cache.get_or_set("large", LARGE),
+}
+ENDS: dict[str, Callable[[Any], object]] = {
+    "delete": lambda cache: cache.delete("large"),
+    "adelete_many": lambda cache: asyncio.run(cache.adelete_many(["large"])),
+    "delete_pattern": lambda cache: cache.delete_pattern("l*"),
+    "touch": lambda cache: cache.touch("large", 0),
+    "set": lambda cache: cache.set("large", 1, 0),
+}
+
+
+@pytest.fixture
+def entries(place: Location) -> DistributedCache[str, Any]:
+    """Those of the default cache, which is empty."""
+    caches["default"].clear()
+    return place.handle("django/cache", DistributedCache[str, Any])
+
+
+@pytest.mark.parametrize("alias", ["default", "copied"])
+@pytest.mark.parametrize(("write", "end"), list(zip(WRITES, ENDS, strict=True)))
+def test_a_large_value_is_kept_in_parts_that_no_call_shows_and_that_go_with_it(
+    entries: DistributedCache[str, Any], alias: str, write: str, end: str
+) -> None:
+    cache = caches[alias]
+    for each in (WRITES[write], WRITES["add"], WRITES[write]):
+        each(cache)
+        assert entries.size() == 10
+
+    assert cache.get("large") == asyncio.run(cache.aget("large")) == LARGE
+    assert cache.get_many(["large"]) == asyncio.run(cache.aget_many(["large"])) == {"large": LARGE}
+    assert cache.keys("*") == ["large"]
+    assert pickle.loads(entries.get(":1:large")) is None  # as a worker of an earlier release reads it
+    ENDS[end](cache)
+    assert entries.size() == 0
+
+
+def test_a_cache_keeps_16_mib_and_answers_with_more(entries: DistributedCache[str, Any]) -> None:
+    pages = {"largest": LARGE * 16} | {str(number): LARGE[:1_000_000] for number in range(16)}
+
+    assert caches["default"].set_many(pages) == []
+    assert caches["default"].get_many(pages) == pages
+
+
+def test_parts_live_as_long_as_their_value_and_without_one_it_is_gone(entries: DistributedCache[str, Any]) -> None:
+    cache = caches["default"]
+    cache.set("large", LARGE, 100)
+    part = next(key for key in entries.keys(None) if Parts.name_of(key))
+    assert entries.ttl(":1:large") < entries.ttl(part) <= 110
+    cache.touch("large", 1000)
+    assert entries.ttl(":1:large") < entries.ttl(part) + 60 <= 1070
+
+    entries.remove(part)
+
+    assert cache.get_or_set("large", "again") == cache.get("large") == "again"
+    assert entries.size() == 1
+
+
+KEYS = ["a", "ab", "ac", "a*", "b", "a:b", "a\\", "[", "-", "é"]
+
+
+@pytest.mark.parametrize(
+    ("pattern", "keys"),
+    [
+        ("*", " ".join(KEYS)),
+        ("a", "a"),
+        ("a?", "ab ac a* a\\"),
+        ("*b", "ab b a:b"),
+        ("a[bc]", "ab ac"),
+        ("a[c-a]", "ab ac"),
+        ("a[^b]", "ac a* a\\"),
+        ("a\\*", "a*"),
+        ("a\\\\", "a\\"),
+        ("[\\[\\-]", "[ -"),
+        ("a.", ""),
+    ],
+)
+def test_keys_are_found_and_deleted_by_patterns_of_redis(place: Location, pattern: str, keys: str) -> None:
+    from copycat.django import Cache
+
+    cache, other = (Cache(str(place), {"KEY_PREFIX": prefix}) for prefix in ("s*p", "shop"))
+    cache.clear()
+    for each, version in ((cache, 1), (cache, 2), (other, 1)):
+        each.set_many(dict.fromkeys(KEYS, 1), version=version)
+
+    assert cache.keys(pattern) == list(cache.iter_keys(pattern, version=2)) == sorted(keys.split())
+    assert cache.delete_pattern(pattern) == len(keys.split())
+    assert cache.get_many(KEYS).keys() == {*KEYS} - {*keys.split()}
+    assert len(cache.get_many(KEYS, version=2)) == len(other.get_many(KEYS)) == len(KEYS)
+    assert cache.delete_pattern("*", prefix="shop") == len(KEYS)
+
+
+@pytest.mark.parametrize("alias", ["default", "copied"])
+def test_an_entry_tells_how_long_it_lives(alias: str) -> None:
+    cache = caches[alias]
+    cache.set("timed", 1, 1000)
+    cache.set("lasting", 1, None)
+
+    assert (cache.ttl("timed"), cache.ttl("lasting"), cache.ttl("none")) == (pytest.approx(950, abs=50), None, 0)
+    assert [cache.persist(key) for key in ("timed", "lasting", "none")] == [True, False, False]
+    assert (cache.expire("lasting", 500), cache.expire("none", 500)) == (True, False)
+    assert (cache.ttl("timed"), cache.ttl("lasting")) == (None, pytest.approx(450, abs=50))
+
+
+def test_a_lock_of_the_cache_has_one_holder_and_outlasts_a_clear() -> None:
+    cache = caches["default"]
+    with cache.lock("report") as held:
+        cache.clear()
+        other = cache.lock("report", blocking_timeout=0.01)
+        assert (held.owned(), other.owned(), other.locked()) == (True, False, True)
+        assert not other.acquire(blocking=False)
+        with pytest.raises(LockTimeoutError), other:
+            pass
+        with pytest.raises(LockLostError):
+            other.release()
+        with cache.lock("report", version=2):
+            pass
+    assert not other.locked()
+
+    def count(_: int) -> None:
+        with shared:
+            cache.set("counted", cache.get("counted", 0) + 1)
+
+    shared = cache.lock("count", sleep=0.001)  # one object for all threads
+    with ThreadPoolExecutor(4) as threads:
+        list(threads.map(count, range(12)))
+    assert cache.get("counted") == 12
+
+
+def test_a_lock_of_the_cache_ends_with_its_time_its_token_or_its_process(place: Location) -> None:
+    cache = caches["default"]
+    brief, following = cache.lock("job", timeout=1000), cache.lock("job", timeout=1000, sleep=0.01)
+    assert all([brief.acquire(), brief.extend(1000), brief.reacquire(), brief.extend(0.01, replace_ttl=True)])
+    assert following.acquire(token="mine")
+    for call in (brief.reacquire, brief.release):
+        with pytest.raises(LockLostError):
+            call()
+    cache.lock("job").do_release("mine")
+
+    assert cache.lock("job").acquire(blocking=False)
+    place.copycat.close()
+    assert cache.lock("job").acquire(blocking=False)
+
+
+@pytest.mark.parametrize("wrong", [-1, float("nan"), float("inf"), "5"])
+@pytest.mark.parametrize("name", ["timeout", "sleep", "blocking_timeout"])
+def test_a_lock_of_the_cache_refuses_what_is_no_time(name: str, wrong: Any) -> None:
+    with pytest.raises(ConfigurationError, match=f"^{name} of a lock"):
+        caches["default"].lock("job", **{name: wrong})
+
+
+def test_a_session_that_is_too_large_is_an_error() -> None:
+    from copycat.django import SessionStore
+
+    session = SessionStore()
+    session["cart"] = LARGE
+    with pytest.raises(TooLargeError):
+        session.save()
 
 
 def test_a_session_outlives_the_cache_and_goes_when_it_is_over() -> None:
@@ -176,11 +346,10 @@ def test_the_program_of_the_page_counts_visits(tmp_path: Path, monkeypatch: pyte
     assert shown == [f"{yours} of {all_} visits are yours\n" for yours, all_ in ((1, 1), (2, 2), (1, 3))]
 
 
-def test_a_view_holds_the_lock_of_the_page(tmp_path: Path) -> None:
+def test_a_view_holds_the_lock_of_the_page() -> None:
     page = ROOT / "docs" / "how-to" / "use-django.md"
     (program,) = (block for block in blocks(page) if "def invoices" in block)
     names: dict[str, Any] = {}
     exec(program, names)
 
-    with override_settings(BASE_DIR=tmp_path), names["shared"]():
-        assert names["invoices"](None).content == b"no other worker is here"
+    assert names["invoices"](None).content == b"no other worker is here"

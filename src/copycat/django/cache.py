@@ -8,30 +8,46 @@ most are one command, whose future is all that there is to wait for: a task woul
 
 A cache may forget anything at any time. So while the cluster is away, or has no room,
 it has no entries, and takes none.
+
+A large value is several entries, its `Parts`, and under its key stands their name. Parts that a small value has
+replaced stay until they expire or make room, because a write does not tell what was there.
 """
 
 import asyncio
 import logging
 import pickle
+import re
+import time
 from asyncio import gather
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from functools import partial
+from math import inf
+from threading import local
+from types import SimpleNamespace
+from typing import Any, Final, Self, TypeVar
+from uuid import uuid4
 
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 
+from copycat import PersistenceMode
+from copycat.blocking import DistributedMap
 from copycat.collections import DistributedCache, MapMirror
 from copycat.django.apps import cache_location
 from copycat.errors import (
     ApplicationError,
     ClosedError,
     CommandTimeoutError,
+    ConfigurationError,
     CopycatError,
+    IndeterminateError,
+    LockLostError,
+    LockTimeoutError,
     NotYetSupportedError,
     TooLargeError,
 )
-from copycat.plugins import TROUBLE, Location
+from copycat.plugins import FOR_EVER, TROUBLE, Location, Parts, get_all
 from copycat.util.tasks import TaskOwner
 from copycat.util.waiting import Backoff
 
@@ -42,8 +58,14 @@ T = TypeVar("T")
 Stored = int | bytes
 
 PATH: Final = "django/cache"
-FOR_EVER: Final = 1_500_000_000.0
-"""Seconds, for an entry that had an end and shall have none: some fifty years."""
+NONE: Final[Any] = None
+"""A miss, where the type of a hit is another."""
+WHOLE_BYTES: Final = (1 << 20) - (8 << 10)
+"""The largest value that is one entry: a command has room for its key, too."""
+IN_PARTS: Final = pickle.dumps(None, 5) + b"!"
+"""What stands before the name of a value in parts. Workers of earlier releases read None."""
+REMOVED_AT_ONCE: Final = 500
+"""Keys that match a pattern: a few milliseconds of work for a server."""
 EVERYTHING: Final = ""
 """Stands for all keys, after `clear`. No key of Django is empty."""
 
@@ -58,6 +80,7 @@ class Cache(BaseCache):
     """The errors that are a miss."""
     _unkept: tuple[type[CopycatError], ...] = (TooLargeError, *TROUBLE)
     """The errors of a write that leave an entry out."""
+    _has_parts = True
 
     def __init__(self, location: Any, params: dict[str, Any]) -> None:
         super().__init__(params)
@@ -87,11 +110,13 @@ class Cache(BaseCache):
 
     def _found(self, key: str) -> Stored | None:
         found = self._look([key])
-        return self._wait(None, self._get, key) if found is None else found.get(key)
+        value = self._wait(NONE, self._get, key) if found is None else found.get(key)
+        return self._wait(NONE, self._joined, key, value) if _name_in(value) else value
 
     async def _afound(self, key: str) -> Stored | None:
         found = self._look([key])
-        return await self._reach(None, self._get, key) if found is None else found.get(key)
+        value = await self._reach(NONE, self._get, key) if found is None else found.get(key)
+        return await self._reach(NONE, self._joined, key, value) if _name_in(value) else value
 
     def _wait(self, missed: T, operation: Callable[..., Awaitable[Any]], *arguments: Any) -> T:
         """Return what comes of an operation; or `missed`, in trouble."""
@@ -128,13 +153,19 @@ class Cache(BaseCache):
         if lifetime == 0:
             return await entries.get(key) is None
         try:
+            if self._is_large(value):
+                return await self._split(entries, entries.put_if_absent, key, value, lifetime)
             added: bool = await entries.put_if_absent(key, value, ttl=lifetime)
         except TooLargeError:
             return False
         return added
 
     def _set(self, entries: Any, key: str, value: Stored, lifetime: float | None) -> Awaitable[object]:
-        writing: Awaitable[object] = entries.remove(key) if lifetime == 0 else entries.put(key, value, ttl=lifetime)
+        if lifetime == 0:
+            return self._delete(entries, key)
+        if self._is_large(value):
+            return self._replace(entries, key, partial(self._split, entries, entries.put, key, value, lifetime))
+        writing: Awaitable[object] = entries.put(key, value, ttl=lifetime)
         return writing
 
     async def _set_many(self, entries: Any, values: dict[str, Stored], lifetime: float | None) -> list[str]:
@@ -155,10 +186,12 @@ class Cache(BaseCache):
         """These could not be written. They are to be removed, as memcached does: the old values are gone, too."""
         return keys if isinstance(error, TooLargeError) else self._miss(keys, error)
 
-    def _touch(self, entries: Any, key: str, lifetime: float | None) -> Awaitable[object]:
+    async def _touch(self, entries: Any, key: str, lifetime: float | None) -> object:
         if lifetime == 0:
-            return self._delete(entries, key)
-        touched: Awaitable[object] = entries.touch(key, ttl=FOR_EVER if lifetime is None else lifetime)
+            return await self._delete(entries, key)
+        value, touched = await gather(entries.get(key), entries.touch(key, ttl=lifetime or FOR_EVER))
+        if name := _name_in(value):
+            await self._parts(entries).keep(name, lifetime)
         return touched
 
     async def _incr(self, entries: Any, key: str, delta: int) -> int | None:
@@ -174,19 +207,75 @@ class Cache(BaseCache):
         found: Awaitable[Stored | None] = entries.get(key)
         return found
 
-    def _get_many(self, entries: Any, keys: list[str]) -> Awaitable[dict[str, Stored]]:
-        found: Awaitable[dict[str, Stored]] = entries.get_many(keys)
-        return found
-
     def _delete(self, entries: Any, key: str) -> Awaitable[object]:
-        removed: Awaitable[object] = entries.remove(key)
-        return removed
+        remove: Callable[[], Awaitable[object]] = partial(entries.remove, key)
+        return self._replace(entries, key, remove) if self._has_parts else remove()
 
     async def _delete_many(self, entries: Any, keys: list[str]) -> None:
-        await gather(*(entries.remove(key) for key in keys))
+        await gather(*(self._delete(entries, key) for key in keys))
+
+    async def _keys(self, entries: Any, pattern: str) -> list[str]:
+        beginning, matches = _glob(pattern)
+        return [key async for key in entries.keys(beginning) if matches(key) and not Parts.name_of(key)]
+
+    async def _delete_matching(self, entries: Any, pattern: str) -> int:
+        keys = await self._keys(entries, pattern)
+        for first in range(0, len(keys), REMOVED_AT_ONCE):
+            await self._delete_many(entries, keys[first : first + REMOVED_AT_ONCE])
+        return len(keys)
+
+    async def _ttl(self, entries: Any, key: str) -> float | None:
+        seconds: float | None = await entries.ttl(key)
+        return None if seconds is None or seconds > FOR_EVER / 2 else seconds
+
+    async def _persist(self, entries: Any, key: str) -> object:
+        return await self._ttl(entries, key) and await self._touch(entries, key, None)
 
     async def _clear(self, entries: Any) -> None:
         await entries.clear()
+
+    # -- large values --------------------------------------------------------------------------------------------------
+
+    def _is_large(self, value: Stored) -> bool:
+        return isinstance(value, bytes) and len(value) > WHOLE_BYTES and self._has_parts
+
+    def _parts(self, entries: Any) -> Parts:
+        return Parts(self._location.loop, entries)
+
+    async def _split(self, entries: Any, put: Any, key: str, value: Any, lifetime: float | None) -> bool:
+        """Write the parts of a value, and have `put` write their name."""
+        if len(value) > (await entries.figures()).limit_bytes * 0.99:  # parts cost a little more than their bytes
+            raise TooLargeError("it would push out all other entries, and then itself")
+        kept: bool = await self._parts(entries).write(
+            value, lambda name: put(key, IN_PARTS + name.encode(), ttl=lifetime), ttl=lifetime
+        )
+        return kept
+
+    async def _replace(self, entries: Any, key: str, write: Callable[[], Awaitable[T]]) -> T:
+        """Write or remove an entry, and remove the parts of what it was."""
+        old, result = await gather(entries.get(key), write())
+        if name := _name_in(old):
+            await self._parts(entries).remove(name)
+        return result
+
+    async def _joined(self, entries: Any, key: str, value: Stored) -> Any:
+        """Return a value that was found, or the large one for which it stands; None if that lacks a part."""
+        if (name := _name_in(value)) is None:
+            return value
+        data = self._copied(name) or await self._parts(entries).read(name)
+        if data is None and await entries.get(key) == value:  # a part has made room: `add` must find no entry either
+            await self._delete(entries, key)
+        return data
+
+    async def _join(self, entries: Any, found: dict[str, Stored]) -> dict[str, Stored]:
+        joined = {key: await self._joined(entries, key, value) for key, value in found.items()}
+        return {key: value for key, value in joined.items() if value is not None}
+
+    def _copied(self, name: str) -> bytes | None:
+        """A large value, if this process has all its parts at hand."""
+        keys = Parts.keys_of(name)
+        parts: Any = self._look(keys) or {}
+        return b"".join(parts.values()) if len(parts) == len(keys) else None
 
     # -- Django's names for them, for those who wait, and for those who await ------------------------------------------
 
@@ -238,13 +327,17 @@ class Cache(BaseCache):
 
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
         names = {self._key(key, version): key for key in keys}
-        found = self._look(list(names))
-        return _named(names, self._wait({}, self._get_many, list(names)) if found is None else found)
+        found: Any = self._look(list(names))
+        if found is None:
+            found = self._wait({}, get_all, list(names))
+        return _named(names, self._wait({}, self._join, found) if any(map(_name_in, found.values())) else found)
 
     async def aget_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
         names = {self._key(key, version): key for key in keys}
-        found = self._look(list(names))
-        return _named(names, await self._reach({}, self._get_many, list(names)) if found is None else found)
+        found: Any = self._look(list(names))
+        if found is None:
+            found = await self._reach({}, get_all, list(names))
+        return _named(names, await self._reach({}, self._join, found) if any(map(_name_in, found.values())) else found)
 
     def set_many(self, data: dict[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> list[Any]:
         names = {self._key(key, version): key for key in data}
@@ -274,6 +367,47 @@ class Cache(BaseCache):
     async def aclear(self) -> None:
         await self._reach(None, self._clear)
 
+    # -- what django-redis adds ----------------------------------------------------------------------------------------
+
+    def keys(self, search: str, version: int | None = None) -> list[str]:
+        """The keys that match a pattern with `*`, `?` and `[a-c]`, in which a backslash takes away their meaning."""
+        beginning = self.make_key("", version)
+        found: list[str] = self._wait([], self._keys, self._pattern(search, version, None))
+        return [key.removeprefix(beginning) for key in found]
+
+    def iter_keys(self, search: str, itersize: int | None = None, version: int | None = None) -> Iterator[str]:
+        """Iterate over `keys`. The servers choose how many travel at once, whatever `itersize` says."""
+        return iter(self.keys(search, version))
+
+    def delete_pattern(
+        self, pattern: str, version: int | None = None, prefix: str | None = None, itersize: int | None = None
+    ) -> int:
+        """Delete the keys that match, as for `iter_keys`, and return how many. prefix: in the place of `KEY_PREFIX`."""
+        return self._wait(0, self._delete_matching, self._pattern(pattern, version, prefix))
+
+    def _pattern(self, pattern: str, version: int | None, prefix: str | None) -> str:
+        escaped = re.sub(r"[*?[\\]", r"\\\g<0>", self.key_prefix if prefix is None else prefix)
+        made: str = self.key_func(pattern, escaped, self.version if version is None else version)
+        return made
+
+    def ttl(self, key: Any, version: int | None = None) -> int | None:
+        """The seconds until an entry expires; 0 if there is none; None if it never does."""
+        seconds: float | None = self._wait(0, self._ttl, self._key(key, version))
+        return None if seconds is None else round(seconds)
+
+    def expire(self, key: Any, timeout: Any, version: int | None = None) -> bool:
+        """The same as `touch`."""
+        return self.touch(key, timeout, version)
+
+    def persist(self, key: Any, version: int | None = None) -> bool:
+        """Have an entry never expire. The result is whether it was to."""
+        return bool(self._wait(False, self._persist, self._key(key, version)))
+
+    def lock(self, key: Any, version: int | None = None, **options: Any) -> "CacheLock":
+        """A lock among all processes, which takes the options of `CacheLock`. It is no entry: a cache that is full or
+        cleared does not free it."""
+        return CacheLock(self._location, f"{self._path}/locks", self._key(key, version), **options)
+
 
 def _limit(location: Location, path: str, limit: int) -> bool:
     """Have a cache keep to its limit: once a process, because Django makes a cache for each thread. Without room on the
@@ -296,6 +430,27 @@ def stored(value: Any) -> Stored:
     return pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
 
 
+def _name_in(value: Stored | None) -> str | None:
+    """The name of the parts for which this value stands, if it does."""
+    return value[len(IN_PARTS) :].decode() if isinstance(value, bytes) and value.startswith(IN_PARTS) else None
+
+
+def _glob(pattern: str) -> tuple[str, Callable[[str], object]]:
+    """Read a pattern as Redis does. Returns what each key that matches begins with, and a test of keys."""
+    beginning, expression, is_plain = "", "", True
+    for sign in re.findall(r"\\.|\[(?:\\.|[^]])+]|.", pattern, re.DOTALL):
+        if sign in "*?":
+            expression, is_plain = expression + (".*" if sign == "*" else "."), False
+        elif sign[0] == "[" and sign[-1] == "]":
+            ranges = re.findall(r"\\?(.)(?:-(.))?", sign[1:-1].removeprefix("^"), re.DOTALL)
+            among = "".join("-".join(map(re.escape, sorted(low + high))) for low, high in ranges)
+            expression, is_plain = expression + (f"[{'^' * (sign[1] == '^')}{among}]" if among else "."), False
+        else:
+            expression += re.escape(sign[-1])
+            beginning += sign[-1] * is_plain
+    return beginning, re.compile(expression, re.DOTALL).fullmatch
+
+
 def _counted(key: Any, number: int | None) -> int:
     if number is None:
         raise ValueError(f"Key {key!r} not found")
@@ -310,6 +465,138 @@ def _loaded(found: Stored | None, default: Any = None) -> Any:
 
 def _named(names: dict[str, Any], found: dict[str, Stored]) -> dict[Any, Any]:
     return {names[key]: _loaded(value) for key, value in found.items()}
+
+
+# -- locks -------------------------------------------------------------------------------------------------------------
+
+
+class CacheLock:
+    """The lock that `cache.lock` gives, with the calls of redis-py's: an entry of a map that has its holder's token.
+
+    timeout: seconds after which it is free again; None: when it is released, or its process ends. blocking: whether to
+    wait for it; blocking_timeout: for how many seconds, None: no limit; sleep: seconds between two tries. thread_local:
+    whether only the thread that acquired it can release it.
+
+    Calls raise CopycatError while the cluster is away, and `acquire` does while it has no room.
+    """
+
+    def __init__(
+        self,
+        location: Location,
+        path: str,
+        name: str,
+        *,
+        timeout: float | None = None,
+        sleep: float = 0.1,
+        blocking: bool = True,
+        blocking_timeout: float | None = None,
+        thread_local: bool = True,
+    ) -> None:
+        self._location = location
+        self._path = path
+        self.name = name
+        self.timeout = _checked("timeout", timeout) or None
+        self.sleep = _checked("sleep", sleep)
+        self.blocking = blocking
+        self.blocking_timeout = _checked("blocking_timeout", blocking_timeout)
+        self.local: Any = local() if thread_local else SimpleNamespace()  # has `token`, and `until` when it is held
+
+    @property
+    def _locks(self) -> DistributedMap[str, str]:
+        return self._location.handle(self._path, DistributedMap[str, str])
+
+    def __enter__(self) -> Self:
+        """Acquire it. Raises LockTimeoutError."""
+        if not self.acquire():
+            raise LockTimeoutError(f"the lock {self.name!r} has another holder")
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.release()
+
+    def acquire(
+        self,
+        sleep: float | None = None,
+        blocking: bool | None = None,
+        blocking_timeout: float | None = None,
+        token: str | None = None,
+    ) -> bool:
+        """Take the lock, and return whether that succeeded in time. token: for `do_release` in another process."""
+        pause = self.sleep if sleep is None else _checked("sleep", sleep)
+        seconds = self.blocking_timeout if blocking_timeout is None else _checked("blocking_timeout", blocking_timeout)
+        if not (self.blocking if blocking is None else blocking):
+            seconds = 0
+        until, token = inf if seconds is None else time.monotonic() + seconds, token or uuid4().hex
+        while not self._take(token):
+            while True:  # to look costs no write
+                if (rest := until - time.monotonic()) <= 0:
+                    return False
+                time.sleep(min(pause, rest))
+                if not self.locked():
+                    break
+        return True
+
+    def _take(self, token: str) -> bool:
+        locks, began = self._locks, time.monotonic()
+        mode = PersistenceMode.EPHEMERAL if self.timeout is None else PersistenceMode.PERSISTENT
+        try:
+            if not locks.insert(self.name, token, ttl=self.timeout, mode=mode):
+                return False
+        except IndeterminateError:
+            locks.start.remove(self.name, token, timeout=None)  # or it would be held by no one
+            raise
+        self.local.token, self.local.until = token, began + (self.timeout or inf)
+        return True
+
+    def release(self) -> None:
+        """Free the lock. Raises LockLostError if this does not hold it, as when its `timeout` is over."""
+        token, self.local.token = self._token(), None
+        self.do_release(token)
+
+    def do_release(self, token: str) -> None:
+        """Free the lock if it was acquired with this token, as `release` does. After an outage it is freed, too."""
+        if not self._locks.start.remove(self.name, token, timeout=None).get(self._location.seconds):
+            raise self._lost()
+
+    def locked(self) -> bool:
+        """Whether it has a holder."""
+        return self._locks.contains_key(self.name)
+
+    def owned(self) -> bool:
+        """Whether this is its holder."""
+        token = getattr(self.local, "token", None)
+        return token is not None and self._locks.get(self.name) == token
+
+    def extend(self, additional_time: float, replace_ttl: bool = False) -> bool:
+        """Hold it for so many seconds longer; replace_ttl: from now on. Raises LockLostError."""
+        if self.timeout is None:
+            raise ConfigurationError(f"the lock {self.name!r} has no timeout that could be extended")
+        token, now = self._token(), time.monotonic()
+        rest = 0 if replace_ttl else max(0, getattr(self.local, "until", now) - now)
+        seconds = rest + _checked("additional_time", additional_time)
+        if not self._locks.replace(self.name, token, token, ttl=seconds):
+            raise self._lost()
+        self.local.until = now + seconds
+        return True
+
+    def reacquire(self) -> bool:
+        """Have its `timeout` begin again, as `extend` does."""
+        return self.extend(self.timeout or 0, replace_ttl=True)
+
+    def _token(self) -> str:
+        token: str | None = getattr(self.local, "token", None)
+        if token is None:
+            raise self._lost()
+        return token
+
+    def _lost(self) -> LockLostError:
+        return LockLostError(f"the lock {self.name!r} is not held here: it was not acquired, or its time is over")
+
+
+def _checked(name: str, seconds: T) -> T:
+    if seconds is not None and not (isinstance(seconds, int | float) and 0 <= seconds <= FOR_EVER):
+        raise ConfigurationError(f"{name} of a lock is a number of seconds from 0 on, not {seconds!r}")
+    return seconds
 
 
 # -- live copy ---------------------------------------------------------------------------------------------------------
@@ -377,6 +664,15 @@ class LiveCopy:
     def get_many(self, keys: Iterable[str]) -> Awaitable[Any]:
         found: Awaitable[Any] = self._entries.get_many(keys)
         return found
+
+    def keys(self, prefix: str) -> Any:
+        return self._entries.keys(prefix)
+
+    def ttl(self, key: str) -> Any:
+        return self._entries.ttl(key)
+
+    def figures(self) -> Any:
+        return self._entries.figures()
 
     async def put(self, key: str, *arguments: Any, **options: Any) -> Any:
         return await self._write(key, self._entries.put(key, *arguments, **options))

@@ -65,6 +65,7 @@ class SessionCache(Cache):
     """The cache that Django's own session store takes. A session that is not kept is an error."""
 
     _forgiven = _unkept = ()
+    _has_parts = False  # those that a small session replaces would stay, for a map drops nothing
 
     def __init__(self) -> None:
         super().__init__("/", {"TIMEOUT": None})
