@@ -4,12 +4,15 @@ from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from threading import Thread
 from typing import Any
+from unittest.mock import ANY
 from zoneinfo import ZoneInfo
 
 import pytest
 
-from copycat.errors import CopycatError
+from copycat.blocking import DistributedMap
+from copycat.errors import TooLargeError
 from copycat.plugins import Location
+from copycat.util.waiting import Backoff
 
 celery = pytest.importorskip("celery")
 copycat_celery = pytest.importorskip("copycat.celery")
@@ -44,6 +47,13 @@ def app(place: Location) -> Iterator[Any]:
             raise self.retry(countdown=0.01)
         retries: int = self.request.retries
         return retries
+
+    @app.task(name="too_much", bind=True, acks_late=True, runs=[])
+    def too_much(self: Any, how: str) -> str:
+        self.runs.append(self.request.id)
+        if how == "raised":
+            raise ValueError("x" * (9 << 20))  # which its traceback has, too
+        return "x" * (17 << 20)
 
     def keep_logging(**_: Any) -> None:
         """Leave it as pytest has it: Celery sets it up itself if it has no handler."""
@@ -239,6 +249,56 @@ def test_a_beat_of_another_thread_waits_for_its_turn(place: Location) -> None:
     one.close()
 
 
-def test_a_task_that_is_too_large_is_refused_where_it_is_sent(app: Any) -> None:
-    with pytest.raises(CopycatError, match="the limit is 1048576"):
-        app.tasks["add"].delay("x" * (1 << 20), "")
+def parts(place: Location, path: str) -> int:
+    return place.handle(f"celery/parts/{path}", DistributedMap).size()
+
+
+@pytest.mark.parametrize("size", [(1 << 20) - 2000, 1 << 20, 16 << 20])
+def test_arguments_and_results_may_be_large_and_leave_nothing_behind(app: Any, place: Location, size: int) -> None:
+    text = "x" * (size - 1)
+    result = app.tasks["add"].delay(text, "é")
+
+    assert result.get(timeout=SOON) == text + "é"
+    assert [len(each) for each in app.ResultSet([app.AsyncResult(result.id)]).get(timeout=SOON)] == [size]
+    result.forget()
+    assert parts(place, "results") == 0
+    pauses = Backoff(0.01)
+    while parts(place, "queue/celery"):
+        pauses.block()
+
+
+def test_a_large_result_replaces_another_but_no_success(app: Any, place: Location) -> None:
+    one, other = "a" * (1 << 20), "b" * (1 << 20)
+    for value, state, then in [(one, "BUSY", one), (other, "BUSY", other), (1, "BUSY", 1), (one, "SUCCESS", one)]:
+        app.backend.store_result("replaced", value, state)
+        assert app.backend.get_task_meta("replaced", cache=False)["result"] == then
+        assert parts(place, "results") == (0 if then == 1 else 9)
+    app.backend.store_result("replaced", other, "BUSY")
+    assert app.AsyncResult("replaced").get(timeout=SOON) == one
+    app.backend.forget("replaced")
+
+
+def test_results_of_a_group_may_be_more_than_one_answer_holds(app: Any) -> None:
+    ids = [f"many-{number}" for number in range(17)]
+    for each in ids:
+        app.backend.store_result(each, "x" * 1_000_000, "SUCCESS")
+
+    assert sum(map(len, app.ResultSet([app.AsyncResult(each) for each in ids]).get(timeout=SOON))) == 17_000_000
+
+
+def test_a_task_that_is_too_large_is_refused_where_it_is_sent(app: Any, place: Location) -> None:
+    with pytest.raises(TooLargeError, match="the limit is 16 MiB"):
+        app.tasks["add"].delay("x" * (17 << 20), "")
+
+
+@pytest.mark.parametrize("how", ["returned", "raised", "passed on"])
+def test_a_result_that_is_too_large_is_a_failure_with_the_reason_and_is_not_done_again(app: Any, how: str) -> None:
+    task = app.tasks["too_much"]
+    task.runs.clear()
+    result = (task.s(how) | app.tasks["add"].s("") if how == "passed on" else task.s(how)).delay()
+
+    with pytest.raises(TooLargeError, match="the limit is 16 MiB"):
+        result.get(timeout=SOON)
+
+    assert app.tasks["add"].delay(1, 2).get(timeout=SOON) == 3  # which a task that came back would be before
+    assert (task.runs, app.AsyncResult(task.runs[0]).state) == ([ANY], "FAILURE")

@@ -10,9 +10,10 @@ from typing import Any
 import pytest
 
 from copycat import coordination
-from copycat.blocking import DistributedQueue
-from copycat.errors import ConfigurationError, NoLeaderError
+from copycat.blocking import DistributedMap, DistributedQueue
+from copycat.errors import ConfigurationError, DecodeError, NoLeaderError, TooLargeError
 from copycat.plugins import Location
+from copycat.util.waiting import Backoff
 
 kombu = pytest.importorskip("kombu")
 celery = pytest.importorskip("celery")
@@ -27,6 +28,9 @@ SOON = 10.0
 """Seconds in which what must arrive does, on a busy machine, too."""
 NEVER = 0.05
 """Seconds in which what must not arrive would have."""
+
+LARGE, PARTS = bytes(range(256)) * 4096, 8
+"""A body that is too large for one command, and how many parts it has."""
 
 Connect = Callable[..., Any]
 
@@ -90,6 +94,10 @@ class Celery:
 
 def send(connection: Any, queue: Any, body: Any, **options: Any) -> None:
     connection.Producer().publish(body, routing_key=queue.name, declare=[queue], **options)
+
+
+def parts(place: Location, queue: str) -> int:
+    return place.copycat.create(f"celery/parts/queue/{queue}", DistributedMap).size()
 
 
 def test_what_a_worker_did_not_do_is_at_once_another_s(connect: Connect) -> None:
@@ -213,14 +221,14 @@ def test_a_worker_gets_its_next_task_when_the_end_of_the_last_is_stored(
     for number in range(3):
         send(connection, queue, number)
     answers: list[Future[bool]] = []
-    finish = coordination.DistributedQueue.finish
+    finish = coordination.DistributedQueue._finish
 
     def finish_late(*arguments: Any, **options: Any) -> Future[bool]:
         finish(*arguments, **options)
         answers.append(get_running_loop().create_future())
         return answers[-1]
 
-    monkeypatch.setattr(coordination.DistributedQueue, "finish", finish_late)
+    monkeypatch.setattr(coordination.DistributedQueue, "_finish", finish_late)
     worker = Worker(connection, queue, limit=4, on_decode_error=Celery(1).on_decode_error)
 
     assert worker.wait(1) == [0]
@@ -376,8 +384,9 @@ def test_a_transient_queue_is_shared_and_goes_with_its_last_reader(connect: Conn
         assert place.copycat.paths("celery/queue/passing") == left
 
 
+@pytest.mark.parametrize(("body", "in_parts"), [("once", 0), (LARGE, PARTS)], ids=["small", "large"])
 def test_a_message_that_is_sent_again_after_an_error_is_there_once(
-    connect: Connect, monkeypatch: pytest.MonkeyPatch
+    connect: Connect, place: Location, monkeypatch: pytest.MonkeyPatch, body: Any, in_parts: int
 ) -> None:
     """As when the answer is lost with a connection."""
     queue, connection = kombu.Queue("repeated"), connect()
@@ -390,9 +399,26 @@ def test_a_message_that_is_sent_again_after_an_error_is_there_once(
             raise NoLeaderError("the answer is lost")
 
     monkeypatch.setattr(type(connection.default_channel), "_put", lose_the_answer)
-    send(connection, queue, "once", retry=True, retry_policy={"max_retries": 3})
+    send(connection, queue, body, retry=True, retry_policy={"max_retries": 3})
 
+    assert parts(place, "repeated") == in_parts
     assert (len(sent), connection.default_channel.queue_purge("repeated")) == (2, 1)
+
+
+def test_a_task_is_sent_whose_queue_was_declared_at_the_second_try(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    channel = pytest.importorskip("copycat.celery.broker").CopycatChannel
+    declare, errors = channel.queue_declare, [NoLeaderError("an election")]
+
+    def fail_once(*arguments: Any, **options: Any) -> Any:
+        if errors:
+            raise errors.pop()
+        return declare(*arguments, **options)
+
+    monkeypatch.setattr(channel, "queue_declare", fail_once)
+    with celery.Celery("shop", broker=url, set_as_current=False) as app, app.connection() as connection:
+        app.send_task("order", queue="second try", connection=connection)
+
+        assert connection.default_channel.queue_purge("second try") == 1
 
 
 def test_exchanges_send_to_the_queues_that_are_bound(connect: Connect) -> None:
@@ -437,3 +463,106 @@ def test_what_is_wrong_ends_in_a_sentence_and_only_an_outage_is_tried_again(tmp_
     transport = kombu.Connection(f"copycat://{tmp_path}/data").get_transport_cls()
     assert issubclass(NoLeaderError, transport.connection_errors)
     assert not issubclass(ConfigurationError, transport.connection_errors)
+
+
+# -- large bodies ------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("is_confirmed", [True, False])
+def test_a_large_message_keeps_its_place_returns_whole_and_goes_when_it_is_done(
+    connect: Connect, place: Location, is_confirmed: bool
+) -> None:
+    queue, sender, first = kombu.Queue("large"), connect(confirm_publish=is_confirmed), connect()
+    for body in (LARGE, b"small"):
+        send(sender, queue, body)
+    assert Worker(first, queue).wait(2) == [LARGE, b"small"]
+    first.release()
+
+    worker = Worker(connect(), queue)
+    assert sorted(worker.wait(2)) == [LARGE, b"small"]
+    for message in worker.got:
+        message.ack()
+    worker.connection.release()
+
+    assert parts(place, "large") == 0
+
+
+@pytest.mark.parametrize("end", ["got", "purged", "deleted", "expired"])
+def test_a_large_body_goes_with_its_message(
+    connect: Connect, place: Location, monkeypatch: pytest.MonkeyPatch, end: str
+) -> None:
+    monkeypatch.setattr("copycat.plugins.OUTLIVING_SECONDS", 0)
+    connection = connect()
+    queue = kombu.Queue(end)(connection)
+    send(connection, queue, LARGE, expiration=0.01 if end == "expired" else None)
+
+    if end == "got":
+        assert queue.get(no_ack=True).body == LARGE
+    elif end == "purged":
+        assert queue.purge() == 1
+    elif end == "deleted":
+        queue.delete()
+
+    pauses = Backoff(0.01)
+    while parts(place, end):
+        pauses.block()
+    send(connection, kombu.Queue(end), LARGE)  # and the queue takes more
+
+
+def test_a_large_message_that_was_set_aside_outlasts_a_purge_and_can_be_revived(
+    connect: Connect, place: Location
+) -> None:
+    queue, connection = kombu.Queue("heavy"), connect(attempts=1)
+    send(connection, queue, LARGE)
+    worker = Worker(connection, queue)
+    worker.wait(1)
+    worker.got[0].requeue()
+    kept, pauses = place.handle("celery/queue/heavy", DistributedQueue[Any]), Backoff(0.01)
+    while not list(kept.dead()):
+        pauses.block()
+
+    assert queue(connection).purge() == 0
+    kept.revive()
+
+    assert worker.wait(2)[1] == LARGE
+
+
+def test_a_task_whose_large_arguments_are_gone_fails_and_says_why(connect: Connect, url: str, place: Location) -> None:
+    with celery.Celery("shop", broker=url, backend=url, set_as_current=False) as app:
+        result = app.send_task("order", ["x" * len(LARGE)], queue="robbed")
+        place.copycat.delete("celery/parts/queue/robbed")
+        owner = Celery(1)
+        owner.app = app
+
+        worker = Worker(connect(), kombu.Queue("robbed"), on_decode_error=owner.on_decode_error)
+
+        with pytest.raises(kombu.exceptions.DecodeError, match="large arguments are gone"):
+            result.get(timeout=SOON)
+        assert worker.is_idle()
+
+
+def test_a_worker_of_an_earlier_release_cannot_take_a_large_message_for_a_broken_one(
+    connect: Connect, place: Location
+) -> None:
+    """It would acknowledge that. What it cannot read at all goes back into the queue."""
+    send(connect(), kombu.Queue("early"), LARGE)
+
+    with pytest.raises(DecodeError), place.handle("celery/queue/early", DistributedQueue[dict[str, Any]]).take() as job:
+        _ = job.item
+
+
+def test_a_large_broadcast_is_refused(connect: Connect) -> None:
+    news = kombu.common.Broadcast("large news")
+    Worker(connect(), news)
+
+    with pytest.raises(TooLargeError, match="a reply or a broadcast"):
+        connect().Producer().publish(LARGE, exchange=news.exchange)
+
+
+def test_who_keeps_applications_apart_as_with_redis_is_told_how(
+    connect: Connect, caplog: pytest.LogCaptureFixture
+) -> None:
+    for _ in range(2):
+        connect(global_keyprefix="shop:").connect()
+
+    assert ['"open": {"namespace": "shop"}' in each.message for each in caplog.records] == [True]

@@ -12,16 +12,18 @@ from types import SimpleNamespace
 import pytest
 
 import copycat
-from copycat import atomic
+from copycat import atomic, collections
 from copycat.blocking import DistributedCounter
-from copycat.errors import ConfigurationError
-from copycat.plugins import Location, check_framework
+from copycat.errors import ConfigurationError, OverloadedError
+from copycat.plugins import Location, Parts, check_framework
+from copycat.util.waiting import Backoff
 from tests.site.interface import MODULES
 
 FOLDER = Path(copycat.__file__).parent
 PLUGINS = ("celery", "channels", "django", "limits")
 OF_FRAMEWORKS = {"_callbacks", "_parent_pid"}
 """Private names of kombu and billiard, which offer no others."""
+LARGE = "x" * (1 << 20)
 PROJECT = Path(__file__).parent.parent.parent / "pyproject.toml"
 
 
@@ -123,3 +125,66 @@ def test_a_file_of_the_package_that_is_run_finds_frameworks_and_standard_library
     done = subprocess.run([sys.executable, FOLDER / name, "--version"], capture_output=True, text=True, check=False)
 
     assert (done.returncode, done.stderr) == (0, "")
+
+
+def test_applications_with_namespaces_share_nothing_of_a_directory(tmp_path: Path) -> None:
+    """Each door takes `open`; a URL of servers names its namespace itself."""
+    limits, celery = pytest.importorskip("limits"), pytest.importorskip("celery")
+    settings = pytest.importorskip("django.conf").settings
+    if not settings.configured:
+        settings.configure()
+    Cache, Layer = pytest.importorskip("copycat.django").Cache, pytest.importorskip("copycat.channels").Layer  # noqa: N806
+    Scheduler = pytest.importorskip("copycat.celery").Scheduler  # noqa: N806
+    pytest.importorskip("copycat.limits")
+
+    url, once = f"copycat://{tmp_path}/data", limits.parse("1/hour")
+    for name in ("shop", "blog"):
+        how = {"namespace": name}
+        cache = Cache(url, {"OPTIONS": {"OPEN": how}})
+        assert cache.add("page", name)
+        assert cache.lock("report").acquire(blocking=False)
+        assert limits.strategies.FixedWindowRateLimiter(limits.storage.storage_from_string(url, open=how)).hit(once)
+        asyncio.run(Layer(url, open=how, capacity=1).send("thumbnails", {"type": "x"}))
+        with celery.Celery(name, broker=url, backend=url, set_as_current=False) as app:
+            app.conf.broker_transport_options = app.conf.result_backend_transport_options = {"open": how}
+            assert app.send_task("charge", [LARGE], task_id="1").state == "PENDING"
+            app.backend.store_result("1", LARGE, "SUCCESS")
+            beat = Scheduler(app)
+            assert beat.tick() > 1  # it need not ask again whether it is the one that sends
+            beat.close()
+
+    with Location(url, setting="ALL").copycat as everything:
+        paths = [path.partition("/") for path in everything.paths()]
+    for name in ("shop", "blog"):
+        Location(url, {"namespace": name}, setting="ONE").copycat.close()
+    assert {first for first, _, _ in paths} == {"shop", "blog"}
+
+
+def test_parts_count_in_a_quota_and_none_stay_of_a_value_that_is_refused(place: Location) -> None:
+    entries = place.handle("team/parts", collections.DistributedMap[str, bytes])
+    place.copycat.access.set_quota(path="team", size_bytes=len(LARGE) * 3 // 2)
+    parts, names = Parts(place.loop, entries), []
+
+    async def refer(name: str) -> None:
+        names.append(name)
+
+    place.loop.wait(parts.write, LARGE, refer)
+    with pytest.raises(OverloadedError, match="quota"):
+        place.loop.wait(parts.write, LARGE, refer)
+
+    while place.loop.wait(entries.size) > len(Parts.keys_of(names[0])):
+        Backoff(0.01).block()
+    assert [place.loop.wait(parts.read, name) for name in names] == [LARGE]
+
+
+def test_a_call_does_not_wait_for_all_parts_of_a_large_value(place: Location) -> None:
+    entries = place.handle("parts", collections.DistributedMap[str, bytes])
+
+    async def overtake() -> int:
+        writing = asyncio.create_task(Parts(place.loop, entries).write(LARGE * 4, lambda _: entries.size()))
+        await asyncio.sleep(0)  # it has begun
+        before = await entries.size()
+        assert await writing == 32
+        return before
+
+    assert place.loop.wait(overtake) == 2

@@ -5,19 +5,23 @@ All go through one mechanism, `Location(patience=…)`.
 
 import asyncio
 import shutil
+import signal
 import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
+from threading import Event
 from time import monotonic
 from typing import Any
 
 import pytest
 
-from copycat.errors import CopycatError
-from copycat.plugins import Location
+from copycat.blocking import DistributedMap
+from copycat.errors import ConnectError, CopycatError
+from copycat.plugins import GLANCE_SECONDS, Location
 from copycat.util.waiting import Backoff
 from tests.forked import Popen
 
@@ -32,7 +36,7 @@ from django.conf import settings
 from kombu.exceptions import OperationalError
 
 import copycat.celery
-import copycat.limits  # noqa: F401
+import copycat.limits
 from copycat.channels import Layer
 
 if not settings.configured:
@@ -104,6 +108,7 @@ def length(shop: Shop) -> int:
     return min(found, 0)
 
 
+LARGE = "x" * (1 << 20)
 MESSAGE = {"type": "x"}
 CALLS: dict[str, tuple[Callable[[Shop], Any], Any, Any]] = {
     # what it does, and what comes of it when the cluster is away, and when it has no room
@@ -119,6 +124,11 @@ CALLS: dict[str, tuple[Callable[[Shop], Any], Any, Any]] = {
     "aincr": (lambda shop: asyncio.run(shop.cache.aincr("count")), ValueError, ValueError),
     "add, as a lock": (lambda shop: shop.cache.add("lock", 1, 0.001), False, False),
     "get_or_set": (lambda shop: shop.cache.get_or_set("dear", lambda: "made", 0.001), "made", "made"),
+    "a large set": (lambda shop: shop.cache.set_many({"large": LARGE}), ["large"], ["large"]),
+    "keys": (lambda shop: shop.cache.keys("ol?"), [], ["old"]),
+    "ttl": (lambda shop: shop.cache.ttl("old"), 0, None),
+    "delete_pattern": (lambda shop: shop.cache.delete_pattern("none*"), 0, 0),
+    "lock": (lambda shop: shop.cache.lock("report", timeout=0.001).acquire(), CopycatError, CopycatError),
     "fixed": (_hit(limits.strategies.FixedWindowRateLimiter), CopycatError, CopycatError),
     "moving": (_hit(limits.strategies.MovingWindowRateLimiter), CopycatError, CopycatError),
     "sliding": (_hit(limits.strategies.SlidingWindowCounterRateLimiter), CopycatError, CopycatError),
@@ -127,6 +137,7 @@ CALLS: dict[str, tuple[Callable[[Shop], Any], Any, Any]] = {
     "group_send": (_layer("group_send", "board", MESSAGE), CopycatError, ChannelFull),
     "group_add": (_layer("group_add", "board", "thumbnails"), CopycatError, CopycatError),
     "delay": (lambda shop: bool(shop.app.send_task("charge")), OperationalError, OperationalError),
+    "a large delay": (lambda shop: bool(shop.app.send_task("charge", [LARGE])), OperationalError, OperationalError),
     "length": (lambda shop: length(shop), (CopycatError, OperationalError), 0),
     "ping": (lambda shop: shop.app.control.ping(timeout=0.01), (CopycatError, OperationalError), CopycatError),
     "result": (lambda shop: shop.app.AsyncResult("1").get(timeout=0.1), TimeoutError, TimeoutError),
@@ -152,6 +163,7 @@ def shop(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
         shop.start()  # all is well at once
         shop.wait_for(lambda: shop.cache.add("back", 1) or shop.cache.get("back"))
         assert shop.app.send_task("charge")
+        assert shop.cache.lock("report").acquire()
         shop.place.copycat.close()
     finally:
         shop.stop()
@@ -173,3 +185,49 @@ def test_a_call_in_a_web_request_passes_soon_and_says_what_is_true(shop: Shop, n
         assert isinstance(found, expected)
     else:
         assert found == expected
+
+
+def test_threads_do_not_wait_in_line_behind_one_that_opens(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """All have missed, and another place was opened, while the first try to open has not ended."""
+    shop, may_open, tries = Shop(tmp_path / "a"), Event(), []
+
+    def open_slowly(target: str, **options: Any) -> Any:
+        if target.startswith("copycat://"):
+            tries.append(target)
+            may_open.wait()
+            raise ConnectError("no server")
+        return copycat.open(target, **options)
+
+    monkeypatch.setattr("copycat.plugins.open_copycat", open_slowly)
+    try:
+        with ThreadPoolExecutor(5) as threads:
+            assert list(threads.map(shop.cache.get, "abcde")) == [None] * 5
+        Location(tmp_path / "data", setting="DATA").copycat.close()
+    finally:
+        may_open.set()
+
+    assert len(tries) == 1
+    assert sum("the cache has no entries" in each for each in caplog.messages) == 1
+
+
+def test_a_request_waits_once_for_a_server_that_stands_still(tmp_path: Path) -> None:
+    """The client notices that only after a second of silence, and that second counts."""
+    shop = Shop(tmp_path / "a")
+    shop.start()
+    try:
+        place = Location(f"copycat://{shop.address}", setting="SHOP", patience=0.9)
+        pages, changed = shop.place.handle("pages", DistributedMap), Event()
+        shop.place.copycat.on_state_change(lambda _: changed.set())
+        assert shop.server is not None
+        shop.server.send_signal(signal.SIGSTOP)
+        asked = pages.start.get("menu")
+        changed.wait()
+
+        assert place.seconds == GLANCE_SECONDS
+        shop.server.send_signal(signal.SIGCONT)
+        assert asked.get() is None
+        shop.place.copycat.close()
+    finally:
+        shop.stop()

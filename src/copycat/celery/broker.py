@@ -13,22 +13,25 @@ import os
 import re
 import socket
 from collections import deque
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
+from functools import cache, partial
 from math import inf
 from queue import Empty, SimpleQueue
 from time import monotonic
 from typing import Any, Final
 from uuid import uuid4
 
+from billiard.exceptions import WorkerLostError
+from kombu.exceptions import DecodeError, EncodeError
 from kombu.transport import virtual
 from kombu.transport.base import to_rabbitmq_queue_arguments
 from kombu.transport.virtual.base import queue_declare_ok_t
 
 from copycat import PersistenceMode, __version__, collections, coordination
 from copycat.blocking import DistributedMap, DistributedTopic
-from copycat.celery.consumer import Consumer, Message, Pool, Queue, Settled
+from copycat.celery.consumer import Consumer, Item, Message, Pool, Queue, Settled
 from copycat.errors import (
     ConfigurationError,
     ConnectError,
@@ -38,10 +41,11 @@ from copycat.errors import (
     RetryableError,
     SessionError,
     StorageError,
+    TooLargeError,
     TransportError,
     UnknownResourceError,
 )
-from copycat.plugins import PATIENCE_SECONDS, Location, in_time
+from copycat.plugins import PATIENCE_SECONDS, Location, Parts, in_time
 
 _log = logging.getLogger(__name__)
 
@@ -56,6 +60,8 @@ LEVELS_MAX: Final = 4
 
 UNCONFIRMED: Final = 30.0
 """Seconds for a message to be stored whose sender does not wait."""
+UNCONFIRMED_MAX: Final = 128 << 10
+"""The sender of a longer body always waits: it may need parts, or be too large."""
 RETRYING_SECONDS: Final = 60.0
 """So long after a message is done, its queue leaves out a copy that kombu sends because it got no answer."""
 
@@ -63,6 +69,7 @@ BINDINGS: Final = "celery/bindings"
 TYPES: Final = "celery/exchanges"
 READERS: Final = "celery/readers"
 ANSWERS: Final = "celery/answers"
+PARTS: Final = "celery/parts"
 ASIDE: Final = "celery/aside"
 ASIDE_SECONDS: Final = 30 * 86400.0
 """So long the workers know which messages that were set aside they have told of."""
@@ -77,6 +84,29 @@ Arrived = tuple[Any, str, Message]
 
 Binding = tuple[str, str, str]
 """An exchange, a queue, and a routing key."""
+
+
+PartMap = collections.DistributedMap[str, bytes]
+
+
+class TooLargeToStoreError(TooLargeError, EncodeError):
+    """Arguments or a result are too large. Celery ends a task as FAILURE that meets an EncodeError when it is done."""
+
+
+@contextmanager
+def refusing(what: str) -> Iterator[None]:
+    """Raise TooLargeToStoreError for what is too large."""
+    try:
+        yield
+    except TooLargeError as error:
+        raise TooLargeToStoreError(
+            f"{what}: {error}", size_bytes=error.size_bytes, limit_bytes=error.limit_bytes, outcome=error.outcome
+        ) from None
+
+
+def parts_path(path: str) -> str:
+    """The map with the large values of the resource at a path."""
+    return PARTS + path.removeprefix("celery")
 
 
 class Name(str):
@@ -177,13 +207,18 @@ class CopycatChannel(virtual.Channel):
     def _path(self, queue: str, level: int) -> str:
         return f"celery/priority/{level}/{queue}" if level else f"celery/queue/{queue}"
 
+    def basic_publish(self, message: Message, exchange: str, routing_key: str, **options: Any) -> Any:
+        """Send a message. When kombu had to try again to declare its queue, it has closed this channel, and uses it
+        all the same: an error has it send by its new one."""
+        if self.closed:
+            raise ConnectError("the channel was closed after an error: send it again")
+        return super().basic_publish(message, exchange, routing_key, **options)
+
     def _put(self, queue: str, message: Message, **options: Any) -> None:
         name = str(message["properties"]["delivery_tag"])  # a plain text from here on
         message = {**message, "properties": {**message["properties"], "delivery_tag": name}}
-        if queue not in self.connection.lifetimes:
-            is_heard = self._exchanges.answer(queue, message)
-            if is_heard or (OF_ONE_PROCESS.search(queue) and not self._found_paths(queue)):
-                return  # or its process has gone, and with it who would read this
+        if queue not in self.connection.lifetimes and self._is_for_box(queue, message):
+            return
         delay = self._delay(message) if self.delay_eta else 0.0
         lifetime = self.connection.lifetimes.get(queue)
         is_revoked = (message.get("headers") or {}).get("expires")  # by a worker, for those who wait for the task
@@ -193,14 +228,42 @@ class CopycatChannel(virtual.Channel):
             lifetime += delay  # it counts from when a worker may take it
         put = {"delay": delay, "ttl": lifetime}
         path = self._path_for(queue, message)
-        if not self.confirm_publish:
+        if not self.confirm_publish and len(message["body"] or "") <= UNCONFIRMED_MAX:
             self._with_queue(path, lambda found: self._loop.start(found.with_timeout(UNCONFIRMED).put, message, **put))
             return
         once = {"id": name, "keep_id": RETRYING_SECONDS}
         try:
-            self._with_queue(path, lambda found: self._loop.wait(found.put, message, **put, **once))
+            self._store(path, message, **put, **once)
         except NotYetSupportedError:
-            self._with_queue(path, lambda found: self._loop.wait(found.put, message, **put))
+            self._store(path, message, **put)
+
+    def _is_for_box(self, queue: str, message: Message) -> bool:
+        """Send a message to the box of this name. Returns whether there is one, or was: its process may have gone."""
+        try:
+            if self._exchanges.answer(queue, message):
+                return True
+        except TooLargeError:
+            if OF_ONE_PROCESS.search(queue) and not self._found_paths(queue):
+                with refusing("a reply or a broadcast"):
+                    raise
+        return bool(OF_ONE_PROCESS.search(queue)) and not self._found_paths(queue)
+
+    def _store(self, path: str, message: Message, **options: Any) -> None:
+        """Put a message into a queue: as it is, or with its body in parts."""
+        with suppress(TooLargeError):
+            self._with_queue(path, lambda found: self._loop.wait(found.put, message, **options))
+            return
+        rest = {**message, "body": None}
+
+        def split(queue: Queue, entries: PartMap) -> None:
+            def refer(name: str) -> Any:
+                item: Item = name, rest
+                return queue.put(item, **options)
+
+            self._loop.wait(Parts(self._loop, entries).write, message["body"] or b"", refer, ttl=options["ttl"])
+
+        with refusing(f"a message for {path!r}"):
+            self._with_queue(path, lambda queue: self._with(parts_path(path), PartMap, partial(split, queue)))
 
     def _inplace_augment_message(self, message: Message, exchange: str, routing_key: str) -> None:
         """Name a message. When kombu sends it again after an error, it keeps its name, by which queues know it."""
@@ -239,7 +302,19 @@ class CopycatChannel(virtual.Channel):
     def _purge(self, queue: str) -> int:
         if (box := self._exchanges.boxes.get(queue)) is not None:
             return box.clear()
-        return sum(self._with_queue(path, lambda found: self._loop.wait(found.clear)) for path in self._paths(queue))
+        return sum(self._with_queue(path, partial(self._loop.wait, self._clear)) for path in self._paths(queue))
+
+    async def _clear(self, queue: Queue) -> int:
+        """Remove the messages that wait, and all large bodies but those set aside. Workers have read theirs."""
+        gone = await queue.clear()
+        if (entries := await self._part_map(queue.path)) is not None:
+            names = {Parts.name_of(key) async for key in entries.keys(None)}
+            async for dead in queue.dead():
+                if isinstance(dead.item, tuple):
+                    names.discard(dead.item[0])
+            for name in filter(None, names):
+                await Parts(self._loop, entries).remove(name)
+        return gone
 
     def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **options: Any) -> None:
         """Delete a queue, its messages, and its bindings."""
@@ -251,16 +326,31 @@ class CopycatChannel(virtual.Channel):
             self._exchanges.close_box(queue)
         else:
             for path in self._paths(queue):
-                self._place.copycat.delete(path, timeout=self._place.seconds)
-                self._place.forget(path, Queue)
+                for each, kind in ((path, Queue), (parts_path(path), PartMap)):
+                    self._place.copycat.delete(each, timeout=self._place.seconds)
+                    self._place.forget(each, kind)
 
     def _with_queue(self, path: str, call: Callable[[Queue], Any]) -> Any:
+        return self._with(path, Queue, call)
+
+    def _with(self, path: str, resource: Any, call: Callable[[Any], Any]) -> Any:
         """Call this with what is there, which is created if need be."""
         try:
-            return call(self._place.handle(path, Queue))
+            return call(self._place.handle(path, resource))
         except UnknownResourceError:  # another process has deleted it
-            self._place.forget(path, Queue)
-            return call(self._place.handle(path, Queue))
+            self._place.forget(path, resource)
+            return call(self._place.handle(path, resource))
+
+    async def _part_map(self, path: str) -> PartMap | None:
+        """The map with the large bodies of the queue at a path, if it ever had one."""
+        try:
+            return await self._loop.copycat.get(parts_path(path), PartMap)
+        except UnknownResourceError:
+            return None
+
+    async def _parts(self, path: str) -> Parts | None:
+        entries = await self._part_map(path)
+        return None if entries is None else Parts(self._loop, entries)
 
     # -- exchanges -----------------------------------------------------------------------------------------------------
 
@@ -319,6 +409,8 @@ class CopycatChannel(virtual.Channel):
                 attempts=self.attempts,
                 room=lambda: self._pool.room,
                 is_first=self._is_first_to_tell,
+                parts=self._parts,
+                lose=self._lose,
             )
         return self._consumer
 
@@ -393,7 +485,15 @@ class CopycatChannel(virtual.Channel):
             attempts,
             path,
         )
-        self._pool.fail(self.Message(message, channel=self), f"its workers died with it, {attempts} times")
+        why = WorkerLostError(f"its workers died with it, {attempts} times")
+        self._pool.fail(self.Message(message, channel=self), why)
+
+    def _lose(self, message: Message) -> None:
+        """Tell of a message whose large body has gone, and those who wait for its task."""
+        why = DecodeError("its large arguments are gone: its queue was purged, or it was set aside for 30 days")
+        _log.error("task %s is left out: %s", (message.get("headers") or {}).get("id"), why)
+        if self._pool.is_of_worker:
+            self._pool.fail(self.Message(message, channel=self), why)
 
     def settle(self, delivery_tag: str, settled: Settled) -> None:
         """A message was dealt with. Nothing happens if it has gone to another worker."""
@@ -430,6 +530,8 @@ class CopycatTransport(virtual.Transport):
         super().__init__(client, **options)
         _keep_urls_whole(client)
         how = client.transport_options.get("open")
+        if prefix := client.transport_options.get("global_keyprefix"):
+            _tell_of_prefix(prefix)
         patience = client.transport_options.get("socket_timeout", PATIENCE_SECONDS)
         self.place = Location(client.hostname, how, setting=SETTING, patience=patience)
         self.workplace = Location(client.hostname, how, setting=SETTING)  # for consumers, which have time
@@ -511,6 +613,16 @@ class CopycatTransport(virtual.Transport):
         bell, self._bell = self._bell, None
         for end in bell or ():
             os.close(end)
+
+
+@cache
+def _tell_of_prefix(prefix: str) -> None:
+    """Warn once in each process. It cannot become the namespace: tasks that wait without one would never be done."""
+    _log.warning(
+        "global_keyprefix does not keep the tasks of applications apart in Copycat: in broker_transport_options, write "
+        '"open": {"namespace": "%s"}',
+        prefix.strip(":/"),
+    )
 
 
 def _keep_urls_whole(client: Any) -> None:

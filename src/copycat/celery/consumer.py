@@ -5,29 +5,41 @@ at the moment when this process dies.
 
 What a worker has done and not acknowledged yet would be done again after its death. So a message is handed over to it
 only when there is room in its pool, and one that is done has its place there until that is stored.
+
+A large body is in the `Parts` of its queue, and the item is a pair: their name, and the rest of the message. A worker
+of an earlier release cannot read a pair, and leaves it to others.
 """
 
 import enum
 import logging
-from asyncio import Future, Task, current_task, get_running_loop, to_thread
+from asyncio import Future, Lock, Task, current_task, get_running_loop, to_thread
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from math import inf
 from typing import Any, Final
 
-from billiard.exceptions import WorkerLostError
 from celery.app.task import Context
 
 from copycat.coordination import DistributedQueue, HeldItem
-from copycat.errors import ClosedError, CopycatError, LockTimeoutError, LostError, RetryableError, SessionExpiredError
-from copycat.plugins import next_scope
+from copycat.errors import (
+    ClosedError,
+    CopycatError,
+    LockTimeoutError,
+    LostError,
+    RetryableError,
+    SessionExpiredError,
+)
+from copycat.plugins import TROUBLE, Parts, next_scope
 from copycat.util.tasks import TaskOwner
 from copycat.util.waiting import Backoff
 
 _log = logging.getLogger(__name__)
 
 Message = dict[str, Any]
-Queue = DistributedQueue[Message]  # whose calls are awaited on the loop of the Copycat
+Item = Message | tuple[str, Message]
+Queue = DistributedQueue[Item]  # whose calls are awaited on the loop of the Copycat
+ClearUp = Callable[[], Awaitable[None]]
 
 UNLIMITED: Final = 64
 """Messages that a consumer holds at once which has no limit."""
@@ -35,6 +47,9 @@ PARTING_SECONDS: Final = 5.0
 """So long closing waits until the cluster knows what was done; else that would be done again."""
 ASIDE_SECONDS: Final = 3.0
 """How often a worker looks for messages that were set aside."""
+TAKEN_SECONDS: Final = 30 * 86400.0
+"""So long a large body is kept after a worker took it last: it may be set aside, or its worker killed before it has
+removed it."""
 PARALLEL: Final = 2
 """Tasks of each process or thread of a pool that has several: it does one while the end of another is stored."""
 
@@ -53,7 +68,8 @@ class Consumer:
     arrive: called with the name of a queue and a message, as each arrives. fail: called with what ends the consuming.
     attempts: how often a message is delivered before it is set aside. room: for how many there is room where they
     arrive, counting those that are done until that is stored. is_first: whether no other worker has told of what was
-    set aside, by its path and id.
+    set aside, by its path and id. parts: finds those of the queue at a path, if it has any. lose: called, on a thread,
+    with a message whose body has gone.
     """
 
     def __init__(
@@ -64,6 +80,8 @@ class Consumer:
         attempts: int,
         room: Callable[[], float],
         is_first: Callable[[str, int], Awaitable[bool]],
+        parts: Callable[[str], Awaitable[Parts | None]],
+        lose: Callable[[Message], object],
     ) -> None:
         self._arrive = arrive
         self._fail = fail
@@ -77,6 +95,9 @@ class Consumer:
         self._begun: set[Task[Any] | None] = set()  # handed over, and not known to the cluster to be done
         self._pauses = Backoff(1.0)  # after the servers have refused
         self._is_first = is_first
+        self._parts = parts
+        self._lose = lose
+        self._in_order = Lock()  # no message overtakes one whose body is being read
         self._is_watching = False
         self._watching = TaskOwner("messages set aside")
         self._tasks = TaskOwner("messages")  # one for each message that is waited for, held or settled
@@ -107,7 +128,7 @@ class Consumer:
                 try:
                     async for dead in queue.dead():
                         if (queue.path, dead.id) not in seen and await self._is_first(queue.path, dead.id):
-                            await to_thread(tell, queue.path, dead.item, dead.attempts)
+                            await to_thread(tell, queue.path, await self._whole(queue.path, dead.item), dead.attempts)
                         seen.add((queue.path, dead.id))
                 except ClosedError:
                     return
@@ -137,12 +158,16 @@ class Consumer:
         async def hold() -> None:
             try:
                 async with queue.take(attempts=self._attempts, timeout=0) as job:
-                    await self._hold(queue, job, arrived.set_result)
+                    done = await self._hold(queue, job, arrived.set_result)
+                if done is not None:
+                    await done()
             except LockTimeoutError:
-                arrived.set_result(None)
+                pass
             except CopycatError as error:
                 if not arrived.done():
                     arrived.set_exception(error)
+            if not arrived.done():
+                arrived.set_result(None)
 
         self._tasks.start(hold())
         return await arrived
@@ -175,12 +200,14 @@ class Consumer:
     async def _take(self, queues: dict[str, Sequence[Queue]]) -> None:
         """Wait for a message of these queues, and hold it."""
         found = {queue.path: (name, queue) for name, levels in queues.items() for queue in levels}
-        job: HeldItem[Message] | None = None
+        job: HeldItem[Item] | None = None
+        done: ClearUp | None = None
         try:
             async with await next_scope([queue for _, queue in found.values()], self._scope) as job:
                 self._waiting.discard(current_task())
                 name, queue = found[job.path]
-                await self._hold(queue, job, partial(self._line_up, name))
+                ending = await self._hold(queue, job, partial(self._line_up, name))
+            done = ending  # unless it was lost
         except (LostError, SessionExpiredError) as error:
             _log.warning("a message of %s goes to another worker: %s", ", ".join(queues), error)
         except RetryableError as error:
@@ -200,6 +227,8 @@ class Consumer:
             self._begun.discard(current_task())
             self._hand_over()
         self._fill()
+        if done is not None:
+            await done()
 
     def _line_up(self, name: str, message: Message) -> None:
         """Hand over a message as soon as there is room."""
@@ -215,19 +244,51 @@ class Consumer:
     def _scope(self, queue: Queue, timeout: float | None) -> Any:
         return queue.take(attempts=self._attempts, timeout=timeout)
 
-    async def _hold(self, queue: Queue, job: HeldItem[Message], arrive: Callable[[Message], object]) -> None:
-        """Hold a message until it is settled, or lost."""
-        message, tag = job.item, f"{job.path}/{job.token}"
-        message["properties"]["delivery_tag"] = tag
-        message["properties"]["delivery_info"]["redelivered"] = job.attempt > 1
+    async def _hold(self, queue: Queue, job: HeldItem[Item], arrive: Callable[[Message], object]) -> ClearUp | None:
+        """Hold a message until it is settled, or lost. Returns what is left to do when its scope has ended."""
+        item, tag, session_id = job.item, f"{job.path}/{job.token}", queue.session.session_id
         held = self._held[tag] = get_running_loop().create_future()
         try:
-            arrive(message)
+            async with self._in_order:
+                message = await self._whole(job.path, item)
+            if isinstance(item, tuple) and message["body"] is None:
+                await to_thread(self._lose, message)
+                return None
+            message["properties"]["delivery_tag"] = tag
+            message["properties"]["delivery_info"]["redelivered"] = job.attempt > 1
+            if not held.done():  # as it is when this was closed meanwhile
+                arrive(message)
             settled = await held
         finally:
             self._held.pop(tag, None)
         if settled is not Settled.DONE:
             await queue.put_back(job, counts=settled is Settled.REFUSED)
+            return None
+        return partial(self._clear_up, queue, item[0], session_id) if isinstance(item, tuple) else None
+
+    # -- large bodies --------------------------------------------------------------------------------------------------
+
+    async def _whole(self, path: str, item: Item) -> Message:
+        """The message of an item, with its body; that is None if it has gone."""
+        if not isinstance(item, tuple):
+            return item
+        name, message = item
+        if (parts := await self._parts(path)) is None:
+            return message
+        self._tasks.start(self._keep(parts, name))
+        return {**message, "body": await parts.read(name)}
+
+    async def _keep(self, parts: Parts, name: str) -> None:
+        with suppress(CopycatError):  # servers without room refuse that, and workers are what makes room
+            await parts.keep(name, TAKEN_SECONDS)
+
+    async def _clear_up(self, queue: Queue, name: str, session_id: int) -> None:
+        """Remove the large body of a message that is done, unless the cluster may not know that. It does when it has
+        answered a later call of the same session."""
+        with suppress(ClosedError, *TROUBLE):
+            parts = await self._parts(queue.path)
+            if parts is not None and queue.session.session_id == session_id:
+                await parts.remove(name)
 
 
 class Pool:
@@ -247,15 +308,15 @@ class Pool:
         """Whether it is one of Celery's."""
         return self._worker is not None
 
-    def fail(self, message: Any, why: str) -> None:
+    def fail(self, message: Any, why: Exception) -> None:
         """The task of this message has failed, for those who wait for it."""
         app, headers = self._worker.app, message.headers
         task = app.tasks.get(headers.get("task"))
-        _, _, embedded = message.payload
+        embedded = message.payload[2] if message.body else None
         request = Context({**headers, **(embedded or {})})
         is_kept = not (headers.get("ignore_result") or (task is not None and task.ignore_result))
         backend = app.backend if task is None else task.backend
-        backend.mark_as_failure(request.id, WorkerLostError(why), request=request, store_result=is_kept)
+        backend.mark_as_failure(request.id, why, request=request, store_result=is_kept)
 
     @property
     def room(self) -> float:

@@ -1,4 +1,5 @@
-"""Celery's results, in a map from which each goes after `result_expires`."""
+"""Celery's results, in a map from which each goes after `result_expires`. A large one is a list there, with the name of
+its `Parts`."""
 
 from asyncio import gather
 from collections.abc import Iterable, Iterator
@@ -9,13 +10,14 @@ from typing import Any, Final
 
 from celery.backends.base import KeyValueStoreBackend
 from celery.exceptions import TimeoutError
-from celery.states import READY_STATES, SUCCESS
+from celery.states import EXCEPTION_STATES, READY_STATES, SUCCESS
 from kombu.utils.encoding import bytes_to_str
 
 from copycat import collections
 from copycat.blocking import DistributedMap
-from copycat.errors import IndeterminateError, RetryableError, SessionError
-from copycat.plugins import PATIENCE_SECONDS, TROUBLE, Location, in_time
+from copycat.celery.broker import PartMap, TooLargeToStoreError, parts_path, refusing
+from copycat.errors import IndeterminateError, RetryableError, SessionError, TooLargeError
+from copycat.plugins import PATIENCE_SECONDS, TROUBLE, Location, Parts, get_all, in_time
 from copycat.util.waiting import Backoff
 
 RESULTS: Final = "celery/results"
@@ -30,6 +32,8 @@ TROUBLE_SECONDS: Final = 30.0
 FIRST_LOOK_SECONDS: Final = 0.1
 INTERVAL_SECONDS: Final = 0.5
 """How often Celery looks for the results of a group."""
+
+ResultMap = collections.DistributedMap[str, Any]
 
 
 class Backend(KeyValueStoreBackend):
@@ -67,17 +71,34 @@ class Backend(KeyValueStoreBackend):
 
     def get(self, key: str) -> Any:
         """Return the value stored for a key, or None."""
-        return self._results.get(key)
+        return self._whole(key, self._results.get(key))
 
     def mget(self, keys: Iterable[str]) -> list[Any]:
-        """Return the values stored for several keys, all of one moment."""
+        """Return the values stored for several keys."""
         wanted = list(keys)
-        found = self._results.get_many(wanted)
-        return [found.get(key) for key in wanted]
+        found = self._place.loop.wait(get_all, self._place.handle(RESULTS, ResultMap), wanted)
+        return [self._whole(key, found.get(key)) for key in wanted]
 
     def set(self, key: str, value: Any) -> None:
-        """Store something for a key."""
-        self._kept.put(key, value, ttl=self._lifetime)
+        """Store something for a key. Raises TooLargeError."""
+        try:
+            old = self._kept.put(key, value, ttl=self._lifetime)
+        except TooLargeError:
+            results, ttl = self._workplace.handle(RESULTS, ResultMap), self._lifetime
+            with refusing("the result"):
+                write = _parts(self._workplace).write
+                old = self._workplace.loop.wait(write, value, lambda name: results.put(key, [name], ttl=ttl), ttl=ttl)
+        _remove_parts(self._workplace, old)
+
+    def _whole(self, key: str, found: Any) -> Any:
+        """Return what was stored, of which this was found under its key."""
+        while isinstance(found, list):
+            if (value := self._place.loop.wait(_parts(self._place).read, found[0])) is not None:
+                return value
+            before, found = found, self._results.get(key)  # it may have been replaced meanwhile
+            if found == before:
+                return None
+        return found
 
     def _store_result(
         self, task_id: str, result: Any, state: str, traceback: Any = None, request: Any = None, **options: Any
@@ -86,9 +107,18 @@ class Backend(KeyValueStoreBackend):
         meta = self._get_result_meta(result=result, state=state, traceback=traceback, request=request)
         meta["task_id"] = bytes_to_str(task_id)
         key, data = self.get_key_for_task(task_id), self.encode(meta)
-        there = self._kept.put_if_absent(key, data, ttl=self._lifetime)
-        if there is not None and self.decode_result(there)["status"] != SUCCESS:
-            self.set(key, data)
+        try:
+            if (there := self._kept.put_if_absent(key, data, ttl=self._lifetime)) is None:
+                return result
+        except TooLargeError:
+            there = self._kept.get(key)
+        if (there := self._whole(key, there)) is None or self.decode_result(there)["status"] != SUCCESS:
+            try:
+                self.set(key, data)
+            except TooLargeToStoreError as error:
+                if state not in EXCEPTION_STATES:
+                    raise  # Celery stores that as the end of the task
+                self._store_result(task_id, self.prepare_exception(error), state)  # of an error, it would store nothing
         return result
 
     def apply_chord(self, header_result_args: Any, body: Any, countdown: float = 1, **options: Any) -> None:
@@ -106,12 +136,12 @@ class Backend(KeyValueStoreBackend):
 
     def delete(self, key: str) -> None:
         """Forget what is stored for a key."""
-        self._results.remove(key)
+        _remove_parts(self._place, self._results.remove(key))
 
     def expire(self, key: str, value: float) -> None:
         """Forget what is stored for a key after so many seconds; 0: never."""
-        if value:
-            self._results.touch(key, ttl=value)
+        if value and self._results.touch(key, ttl=value) and isinstance(found := self._results.get(key), list):
+            self._place.loop.wait(_parts(self._place).keep, found[0], value)
 
     def wait_for(
         self,
@@ -191,7 +221,7 @@ class Backend(KeyValueStoreBackend):
     @contextmanager
     def _heard(self, key: str, changed: Event) -> Iterator[None]:
         """Set an event whenever something is stored for a key. Both kinds of that are asked for at once."""
-        loop, results = self._place.loop, self._place.handle(RESULTS, collections.DistributedMap[str, Any])
+        loop, results = self._place.loop, self._place.handle(RESULTS, ResultMap)
 
         async def listen() -> tuple[Any, ...]:
             def hear(_: object) -> None:
@@ -207,3 +237,13 @@ class Backend(KeyValueStoreBackend):
         finally:
             for listener in listeners:
                 loop.tell(listener.close)
+
+
+def _parts(place: Location) -> Parts:
+    return Parts(place.loop, place.handle(parts_path(RESULTS), PartMap))
+
+
+def _remove_parts(place: Location, old: Any) -> None:
+    """Remove the parts of what was under a key, if it had any."""
+    if isinstance(old, list):
+        place.loop.wait(_parts(place).remove, old[0])
