@@ -1,0 +1,182 @@
+"""One web process on Redis and on Copycat, whose server is killed, stopped, and runs out of disk: how long calls wait.
+
+    python -m benchmarks.trouble DIRECTORY
+
+DIRECTORY is on a small file system of its own, which this fills: `mount -t tmpfs -o size=400m tmpfs DIRECTORY`. It
+needs `redis-server`, and `pip install redis`. The frameworks have their default settings, and Redis
+keeps an append-only file.
+"""
+
+import logging
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from threading import Event
+from typing import Any, NamedTuple
+
+from copycat.testing.processes import free_ports
+
+COPYCAT, REDIS = "Copycat", "Redis"
+TROUBLE_SECONDS = 5.0
+CALM_SECONDS = 3.0
+PAUSE_SECONDS = 0.02
+SMALL_BYTES = 2 << 30
+"""A larger file system is not filled: it may be one that others use."""
+
+
+class Call(NamedTuple):
+    """When a call began and ended, and whether it did what it does without trouble."""
+
+    began: float
+    ended: float
+    is_well: bool
+
+
+class Server:
+    """One server on loopback. Each of its troubles lasts for the body of a `with`."""
+
+    def __init__(self, system: str, directory: Path) -> None:
+        (self._port,) = free_ports(1)
+        self._directory, address = directory, f"127.0.0.1:{self._port}"
+        self.url = f"{system.lower()}://{address}"
+        self._command = [sys.executable, "-m", "copycat", "server", "--id", "a", "--members", f"a={address}"]
+        self._command += ["--data", str(directory / "data")]
+        if system == REDIS:
+            self._command = ["redis-server", "--bind", "127.0.0.1", "--port", str(self._port), "--appendonly", "yes"]
+        self._start()
+
+    def _start(self) -> None:
+        """Return when it takes connections."""
+        quiet = subprocess.DEVNULL
+        self._process = subprocess.Popen(self._command, cwd=self._directory, stdout=quiet, stderr=quiet)
+        while self._process.poll() is None:
+            with suppress(OSError), socket.create_connection(("127.0.0.1", self._port)):
+                return
+            time.sleep(PAUSE_SECONDS)
+        raise SystemExit(f"{self._command} has ended")
+
+    def end(self) -> None:
+        self._process.kill()
+        self._process.wait()
+
+    @contextmanager
+    def killed(self) -> Iterator[None]:
+        self.end()
+        yield
+        self._start()
+
+    @contextmanager
+    def stopped(self) -> Iterator[None]:
+        self._process.send_signal(signal.SIGSTOP)
+        yield
+        self._process.send_signal(signal.SIGCONT)
+
+    @contextmanager
+    def full(self) -> Iterator[None]:
+        filler = self._directory / "filler"
+        with filler.open("wb", buffering=0) as file, suppress(OSError):
+            while True:
+                file.write(bytes(1 << 20))
+        yield
+        filler.unlink()
+
+
+def calls(system: str, url: str) -> dict[str, Callable[[], object]]:
+    """What a shop does. Each returns something true if all is well."""
+    import limits
+    from celery import Celery
+
+    import copycat.celery
+    import copycat.limits  # noqa: F401
+
+    if system == COPYCAT:
+        from copycat.django import Cache
+    else:
+        from django.core.cache.backends.redis import RedisCache as Cache  # type: ignore[no-redef]  # the other one
+
+    cache, app = Cache(url, {}), Celery("shop", broker=url)
+    limiter = limits.strategies.FixedWindowRateLimiter(limits.storage.storage_from_string(url))
+    send, hit = partial(app.send_task, "charge"), partial(limiter.hit, limits.parse("1000000/hour"), "ann")
+    cache.set("menu", "x" * 200, None)
+
+    def page() -> bool:
+        """As a site that treats each of them as optional."""
+        steps: list[Any] = [hit, partial(cache.get, "menu"), lambda: cache.set_many({"seen": 1}) == [], send]
+        return all([succeeds(step) for step in steps])  # noqa: C419  # all are made
+
+    return {"sending": send, "cache.get": partial(cache.get, "menu"), "a rate limit": hit, "a page with all": page}
+
+
+def succeeds(call: Callable[[], object]) -> bool:
+    try:
+        return bool(call())
+    except Exception:
+        return False
+
+
+def repeat(call: Callable[[], object], is_over: Event) -> list[Call]:
+    made = []
+    while not is_over.wait(PAUSE_SECONDS):
+        began, is_well = time.monotonic(), succeeds(call)
+        made.append(Call(began, time.monotonic(), is_well))
+    return made
+
+
+def measure(system: str, directory: Path) -> Iterator[tuple[str, str, str]]:
+    """Yield a trouble, a call, and its longest wait and the time from the end of the trouble until it worked."""
+    server = Server(system, directory)
+    try:
+        named = calls(system, server.url)
+        for name, trouble in (("killed", server.killed), ("stopped", server.stopped), ("disk full", server.full)):
+            is_over = Event()
+            with ThreadPoolExecutor(len(named)) as threads:
+                running = [threads.submit(repeat, call, is_over) for call in named.values()]
+                try:
+                    time.sleep(CALM_SECONDS)
+                    with trouble():
+                        time.sleep(TROUBLE_SECONDS)
+                    back = time.monotonic()
+                    time.sleep(CALM_SECONDS)
+                finally:
+                    is_over.set()
+            for what, each in zip(named, running, strict=True):
+                made = each.result()
+                failed = max((call.began for call in made if not call.is_well), default=0.0)
+                well = next((call.ended for call in made if call.began > failed and call.ended > back), None)
+                longest = max(call.ended - call.began for call in made)
+                yield name, what, f"{longest:.2f} | " + ("never" if well is None else f"{well - back:.2f}")
+    finally:
+        server.end()
+
+
+def main(small: Path) -> None:
+    from django.conf import settings
+
+    if shutil.disk_usage(small).total > SMALL_BYTES:
+        raise SystemExit(f"{small} is not on a small file system of its own, and would be filled")
+    settings.configure()
+    logging.disable()
+    rows: dict[tuple[str, str], list[str]] = {}
+    for system in (COPYCAT, REDIS):
+        with TemporaryDirectory(dir=small) as directory:
+            for trouble, call, figures in measure(system, Path(directory)):
+                rows.setdefault((trouble, call), []).append(figures)
+    print(f"| The server | Call | {COPYCAT}: longest wait, s | well after, s | {REDIS}: longest wait | well after |")
+    print("|---|---|---|---|---|---|")
+    for names, both in rows.items():
+        print("|", " | ".join([*names, *both]), "|")
+
+
+if __name__ == "__main__":
+    if len(sys.argv) != 2:
+        raise SystemExit(__doc__)
+    main(Path(sys.argv[1]))
