@@ -67,7 +67,27 @@ async def test_nothing_is_kept_and_nobody_refused_before_the_first_act(cluster: 
         assert access_of(cluster, name).owners == {}
 
 
-async def test_sessions_from_before_the_first_act_get_their_owners_with_a_keep_alive(cluster: ClusterOfUsers) -> None:
+@pytest.mark.parametrize("place", ["leader", "follower"])
+async def test_a_session_that_sends_no_keep_alive_gets_its_owner_with_the_first_act(
+    cluster: ClusterOfUsers, place: str
+) -> None:
+    """As that of a client which writes all the time. It had kept permissions from being turned on."""
+    leader = await cluster.elected()
+    cluster.network.principals["ann"] = Principal(Role.USER, "ann", "0A")
+    ann = await call_as(cluster, "ann", leader if place == "leader" else cluster.others(leader)[0])
+    session, _ = await ann.register(timeout_ms=600_000)
+    admin = await cluster.user("admin")
+
+    await admin.access.set_mode("on")
+
+    await cluster.level()
+    assert access_of(cluster, leader).owners[session] == Caller("user/ann", "a")
+
+
+async def test_permissions_wait_for_sessions_without_an_owner_and_the_log_says_so_once(
+    cluster: ClusterOfUsers, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "copycat.audit")
     await cluster.user("ann", serial="0A")
     plain = await cluster.user("plain", is_plain=True)
     admin = await cluster.user("admin", timeout=1.0)
@@ -77,6 +97,7 @@ async def test_sessions_from_before_the_first_act_get_their_owners_with_a_keep_a
     await wait_until(lambda: set(access_of(cluster, "a").owners.values()) == expected)
     with pytest.raises(CopycatError, match="1 sessions are not known to be anybody's"):
         await admin.access.set_mode("on")
+    assert 1 <= caplog.text.count("mode on: refused: 1 sessions") <= (await admin.status())["term"]
     await plain.close()
     await admin.access.set_mode("on")
 

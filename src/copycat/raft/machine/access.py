@@ -4,7 +4,7 @@ Every decision follows from this state. So every member, every replay and every 
 index. Only acts in the log change the state. Before the first act nothing is stored, and every user may do everything.
 
 **Sessions belong to users** from the first act on. The leader logs the user after each registration, and that of older
-sessions with their next keep-alive.
+sessions before that act, or with their next keep-alive.
 
 **A user who loses a right** loses it at that index: from there on, no operation without it has an effect. But a lock
 must not pass on while the user's program still works under it. So the user's sessions are *left*: no leader answers

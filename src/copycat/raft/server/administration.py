@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
 from copycat.errors import NOT_ALLOWED, PERMISSION_DENIED, ProtocolError
-from copycat.raft.machine.access import AccessMachine, LackedRight, StrangersError, attempt, why_denied
+from copycat.raft.machine.access import ONLY_SHOWING, AccessMachine, LackedRight, StrangersError, attempt, why_denied
 from copycat.raft.machine.executor import AdministrationDone
 from copycat.raft.protocol.levels import Level
 from copycat.raft.protocol.rights import (
@@ -109,6 +109,7 @@ class Administration:
         self._confirm = confirm
         self._waiting: deque[Callable[[AdministrationDone], None]] = deque()  # in the order of the log
         self._told: set[LackedRight] = set()
+        self._last: tuple[object, ...] = ()  # the latest act, and what came of it
         self.deeds: list[str] = []
 
     def ask(self, admission: Admission, origin: Origin, frame: bytes) -> None:
@@ -127,9 +128,11 @@ class Administration:
             if why := why_not_meant(asked.act, asked.arguments, access, paths, self._callers()):
                 self._confirm(origin, partial(answer, origin, request, AccessOutcome(error=why, is_final=True)))
                 return
+            if asked.act not in ONLY_SHOWING:
+                admission.name_owners()
 
         def tell(done: AdministrationDone) -> None:
-            is_final = done.refusal is not None and done.refusal.kind != StrangersError.__name__
+            is_final = done.refusal is not None and not _may_pass(done)
             found = done.found
             if asked.act == Act.LOG and found is not None:  # each member knows of other refusals
                 latest = self._state.executor.access.refusals.latest()
@@ -182,14 +185,16 @@ class Administration:
         is_denied = done.refusal is not None and done.refusal.kind == PERMISSION_DENIED
         if is_denied:
             self._told.add(attempt(done.caller, done.act, done.arguments))
-        _audit.log(
-            logging.WARNING if is_denied else logging.INFO,
-            "%s: %s%s",
-            who,
-            in_words(done.act, done.arguments),
-            f": refused: {refusal}" if refusal else "",
-            extra={"index": done.index, "caller": done.caller.name, "act": done.act, "refusal": refusal},
-        )
+        before, self._last = self._last, (done.caller, done.act, done.arguments, refusal)
+        if before != self._last or not _may_pass(done):  # the client asks for such an act ten times a second
+            _audit.log(
+                logging.WARNING if is_denied else logging.INFO,
+                "%s: %s%s",
+                who,
+                in_words(done.act, done.arguments),
+                f": refused: {refusal}" if refusal else "",
+                extra={"index": done.index, "caller": done.caller.name, "act": done.act, "refusal": refusal},
+            )
         if done.act == Act.END_SESSION and done.refusal is None:
             (session_id,) = done.arguments
             session = self._state.executor.sessions.get(session_id)
@@ -223,6 +228,11 @@ class Administration:
         """This server leads no more."""
         self._waiting.clear()
         self._told.clear()
+
+
+def _may_pass(done: AdministrationDone) -> bool:
+    """Whether the act was refused for a reason that may be over soon."""
+    return done.refusal is not None and done.refusal.kind == StrangersError.__name__
 
 
 def read_request(frame: bytes) -> tuple[int, AccessRequest]:

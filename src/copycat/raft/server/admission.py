@@ -177,6 +177,7 @@ class Admission:
         self._held_back: list[tuple[Origin, ServerSession, int, str]] = []  # refusals that wait for `tell_refusals` ...
         self._held_until = 0  # ... and until when, in ms
         self._has_owners = executor.access.is_used  # whether the log is to say whose sessions are
+        self._are_owners_named = self._has_owners  # also of those that began before
         self._sessions = executor.sessions
         self._limits = limits
         self._space = space
@@ -527,6 +528,18 @@ class Admission:
     def knows(self, level: int) -> bool:
         """Whether every member can do this from where the log ends now."""
         return self._level >= level
+
+    def name_owners(self) -> None:
+        """Add whose the sessions are that began before the first act. A client that writes all the time sends no
+        keep-alive, at which that is done otherwise. Once in a leadership is enough: each client begins it with one."""
+        if self._are_owners_named:
+            return
+        self._has_owners = self._are_owners_named = True
+        for session_id, origin in self._origins.items():
+            self._note_owner(session_id, origin)
+        for nonce, origin in self._registering.items():
+            if origin.caller.name:
+                self.add(ItemKind.ACCESS, blob=_own(origin, nonce))
 
     def add_access(self, blob: bytes) -> None:
         """Add an act of administration. From the first one on the log says whose sessions are."""
