@@ -8,7 +8,7 @@ import asyncio
 import pytest
 
 from copycat.collections import DistributedMap
-from copycat.errors import ForeignDirectoryError
+from copycat.errors import CopycatError, ForeignDirectoryError
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from tests.seeds import seeds
 
@@ -117,3 +117,27 @@ def test_founders_with_new_disks_whose_arguments_name_no_other_member_stop_when_
         return found[0]
 
     simulate(scenario, members=founders, options={"observer": None})
+
+
+@pytest.mark.parametrize("opened", ["before", "after"])
+@pytest.mark.parametrize("late_seconds", [0.0, 3.0], ids=["at once", "while it waits at a member"])
+def test_a_client_stays_out_of_the_cluster_that_forms_when_all_disks_are_new(opened: str, late_seconds: float) -> None:
+    """opened: before or after its own cluster had formed. In the new one its numbers stand for other resources."""
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        cluster.later(2, cluster.start, "c")
+        await asyncio.sleep(0 if opened == "before" else 5)
+        values = await numbers(cluster, "client")
+        await values.put("x", 1)
+
+        for name in "abc":
+            cluster.renew(name)
+        cluster.start("a", "b")
+        await asyncio.sleep(late_seconds)
+        cluster.start("c")
+        await cluster.elected()
+
+        with pytest.raises(CopycatError, match="belongs to another cluster"):
+            await values.put("x", 2, timeout=10)
+
+    simulate(scenario, late="c", options={"observer": None})
