@@ -144,6 +144,15 @@ def test_figures_in_sentences_are_those_that_were_measured(measured: str, said: 
         assert sentence.format(f"{figure:,.0f}") in (ROOT / page).read_text(encoding="utf-8")
 
 
+def test_every_module_that_the_protocol_names_is_there() -> None:
+    named = re.findall(r"`([\w/]+/\w+\.py)`", (ROOT / "docs" / "reference" / "protocol.md").read_text(encoding="utf-8"))
+
+    assert named
+    assert [
+        name for name in named if not any((each / name).exists() for each in (ROOT, ROOT / "src" / "copycat"))
+    ] == []
+
+
 def test_every_command_on_a_page_is_one() -> None:
     """`…` stands for what the reader puts there."""
     parser, _ = make_parsers(map(load, NAMES))

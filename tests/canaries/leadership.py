@@ -6,7 +6,7 @@ LEADERSHIP = (
     Canary(
         name="A vote looks at the length of the log alone",
         module="copycat.raft.core.votes",
-        before="is_up_to_date = (request.last_term, request.last_index) >= (raft.log.last_term, raft.log.last_index)",
+        before="is_up_to_date = (request.last_term, request.last_index) >= raft.least_log",
         after="is_up_to_date = request.last_index >= raft.log.last_index",
         danger="a leader that was cut off with much that nobody has comes back and takes away what was acknowledged",
         judges=("4", "5", "6"),

@@ -276,8 +276,8 @@ class SteppedCores(CoreCluster):
 LONG_AGO_MS = 501
 """Older than an election timeout: such times have no more influence."""
 PASSED_OVER = {
-    "awake_since", "config", "effects", "flow", "log_time", "now", "random", "read_membership", "size", "time",
-    "timed_at",
+    "awake_since", "config", "defers_until", "effects", "flow", "log_time", "now", "random", "read_membership", "size",
+    "time", "timed_at",
 }  # fmt: skip
 """Fields without influence on what follows, or next to none, such as estimates of the speed of links."""
 _FIELDS: dict[type, list[str]] = {}

@@ -1,11 +1,14 @@
 """Polls, votes and terms, event by event. Member `a`; the others are `b`, `c` and so on."""
 
+from collections.abc import Callable
+
 import pytest
 
 from copycat.raft.core.candidate import Candidate
 from copycat.raft.core.config import RaftConfig
 from copycat.raft.core.effects import Effect, Persist, Send
-from copycat.raft.core.events import Flushed, Persisted, Reachable, Unreachable
+from copycat.raft.core.events import Flushed, LogAnnounced, Persisted, Reachable, Unreachable
+from copycat.raft.core.raft import DEFERENCE
 from copycat.raft.protocol.messages import PollRequest, PollResponse, VoteRequest, VoteResponse
 from copycat_trials.search.cores import CoreCluster
 from tests.raft.core.member import START, Member, answers, append_to, blocks_of, messages, roles
@@ -31,6 +34,49 @@ def idle() -> Member:
     member = Member(blocks_of(1, 2), term=2)
     member.step(after=250)
     return member
+
+
+# -- just after a start (protocol §2.8) ------------------------------------------------------------------------------
+
+
+def outdone() -> Member:
+    """The same, to which b has announced a third entry."""
+    member = idle()
+    member.step(LogAnnounced("b", 2, 3))
+    return member
+
+
+@pytest.mark.parametrize("request_of", [poll, ask])
+@pytest.mark.parametrize(("last_index", "is_enough"), [(2, False), (3, True), (4, True)])
+def test_a_member_that_has_just_started_elects_no_log_shorter_than_one_that_is_there(
+    request_of: Callable[..., PollRequest | VoteRequest], last_index: int, is_enough: bool
+) -> None:
+    member = outdone()
+    effects = member.hear("c", request_of(last_index=last_index))
+    assert granted(effects + member.persist()) is is_enough
+
+
+@pytest.mark.parametrize("when", ["before", "after"])
+def test_it_does_not_campaign_with_its_own_shorter_log(when: str) -> None:
+    member = outdone() if when == "before" else idle()
+    member.step(after=member.raft.deadline_ms - member.now)
+    if when == "after":
+        member.step(LogAnnounced("b", 2, 3))
+    assert member.raft.role.name == "follower"
+
+
+@pytest.mark.parametrize("end", ["the link breaks", "it can no longer be elected", "a leader came", "time is up"])
+def test_it_waits_for_the_longer_log_only_while_that_may_be_elected(end: str) -> None:
+    member = outdone()
+    if end == "the link breaks":
+        member.step(Unreachable("b", refused=False))
+    elif end == "it can no longer be elected":
+        member.step(LogAnnounced("b", 0, 0))
+    elif end == "a leader came":
+        member.hear("c", append_to(blocks_of(1, 2), term=2))
+    else:
+        member.step(after=DEFERENCE * member.raft.config.election_timeout_ms)
+    assert granted(member.hear("c", poll()))
 
 
 # -- being asked -----------------------------------------------------------------------------------------------------

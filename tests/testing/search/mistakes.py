@@ -45,7 +45,7 @@ CORE = (
     _new(
         "A candidate with a shorter log is elected",
         "core.votes",
-        "is_up_to_date = (request.last_term, request.last_index) >= (raft.log.last_term, raft.log.last_index)",
+        "is_up_to_date = (request.last_term, request.last_index) >= raft.least_log",
         "is_up_to_date = request.last_term >= raft.log.last_term",
         "what was acknowledged is lost",
     ),
@@ -93,6 +93,13 @@ DIRECTORIES = (
         "if request.held_index > raft.acknowledged[member].match_index:",
         "if raft.term < 0:",
         "an older copy of the leader elects a member that lacks acknowledged writes",
+    ),
+    _new(
+        "A member that has just started elects a shorter log than one that is there",
+        "core.raft",
+        "return max([own, *self.announced.values()]) if self.now < self.defers_until else own",
+        "return own",
+        "a leader that lost its last write elects a member that lacks it, too",
     ),
     _new(
         "Half of the voters suffice while it is not certain who votes",

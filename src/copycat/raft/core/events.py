@@ -59,6 +59,14 @@ class Outdated(Struct):
     term: int
 
 
+class LogAnnounced(Struct):
+    """A member that could be elected has said in its hello where its log ends."""
+
+    member: str
+    last_term: int
+    last_index: int
+
+
 class RoomChanged(Struct):
     """Whether this member's disk has room for a leader's entries. Until the first such event, it has."""
 
@@ -150,6 +158,7 @@ Event = (
     | Persisted
     | FaultCleared
     | Outdated
+    | LogAnnounced
     | RoomChanged
     | Applied
     | CommitAwaited

@@ -47,8 +47,8 @@ def on_vote_request(raft: Raft, member: str, request: VoteRequest) -> None:
 
 
 def is_able(raft: Raft, request: PollRequest | VoteRequest) -> bool:
-    """Whether this member votes at all, and the candidate's log is as long as its own."""
-    is_up_to_date = (request.last_term, request.last_index) >= (raft.log.last_term, raft.log.last_index)
+    """Whether this member votes at all, and the candidate's log is long enough."""
+    is_up_to_date = (request.last_term, request.last_index) >= raft.least_log
     return is_up_to_date and type(raft.role) is not recovering.Recovering
 
 

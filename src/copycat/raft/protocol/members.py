@@ -146,6 +146,7 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     level_max: while it is not 0, this member wants no level to be raised beyond it.
     parts: whether the sender takes large frames in parts, see `io.transport.frame`.
     reads_held: whether it reads appends that say how much the leader has on its own disk.
+    log_end: the term and index of the last entry of a sender that could be elected; zeros for not told.
     wall_ms: what the sender's clock shows, in milliseconds since 1970; 0 for not told.
     """
 
@@ -170,6 +171,7 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     parts: bool = False
     reads_held: bool = False
     wall_ms: int = 0
+    log_end: tuple[int, int] = (0, 0)
 
 
 _decode_hello = msgspec.msgpack.Decoder(Hello).decode

@@ -22,7 +22,7 @@ from msgspec import Struct, field
 
 from copycat.errors import ConfigurationError, ForeignDirectoryError, HandshakeError
 from copycat.raft.core.raft import Raft
-from copycat.raft.core.recovering import acknowledgements
+from copycat.raft.core.recovering import acknowledgements, electable_end
 from copycat.raft.protocol.entries import MemberStart, Recorded, to_record
 from copycat.raft.protocol.levels import OWN, Level, why_unfit, within
 from copycat.raft.protocol.members import ChangeRequest, Configuration, Hello, Member, agree_version
@@ -196,6 +196,7 @@ class Identity(Struct, kw_only=True):
             },
             parts=True,
             reads_held=True,
+            log_end=electable_end(raft) if raft is not None else (0, 0),
         )
 
     def hear(self, hello: Hello) -> bool:
