@@ -272,8 +272,8 @@ class MirroredResource(Resource, Generic[K, V]):
         self._key = context.serializer.encode_key
         self._value = context.serializer.encode_value
         self._key_type, self._value_type = context.type_arguments or (Any, Any)
-        self._new_key = context.serializer.key_encoder(self._key_type)  # of what is written: it must be readable, too
-        self._new_value = context.serializer.stored_encoder(self._value_type)
+        self._new_key = context.serializer.key_encoder(self._key_type, self._where)  # what is written must be readable
+        self._new_value = context.serializer.stored_encoder(self._value_type, self._where)
         self._decode_value = context.serializer.value_decoder(self._value_type)
         self._first = self  # of this handle and its twins: the one that listens, until it is closed
         self._watching = Watching(self, *self._operations)
