@@ -43,7 +43,7 @@ from copycat.io.registry import (
     type_name,
 )
 from copycat.io.resolvers import PrimitiveTypeResolver, StdlibTypeResolver
-from copycat.io.values import Encoded, EncodingWithoutDefaults, StoredEncoding, ValueEncoding, encode_plain
+from copycat.io.values import EncodingWithoutDefaults, ReadyBytes, StoredEncoding, ValueEncoding, encode_plain
 
 __all__ = [
     "ENCODING_VERSION",
@@ -335,7 +335,7 @@ class Serializer:
                 raise  # that of a signal handler, say
             return value  # it was of another type; or the encoder of the handle will say what is wrong
         kept = self._typed.keep_unknown(value, data, read, stored)
-        return value if kept == data else cast("T", Encoded(kept))
+        return value if kept == data else cast("T", ReadyBytes(kept))
 
     def _encode_readable(self, value: object) -> bytes:
         data = self.encode_value(value)

@@ -564,7 +564,7 @@ def _is_array(data: bytes) -> bool:
     return data[0] & 0xF0 == 0x90 or data[0] in (0xDC, 0xDD)
 
 
-class Encoded:
+class ReadyBytes:
     """The bytes of a value, which a `StoredEncoding` takes as they are."""
 
     __slots__ = ("data",)
@@ -582,7 +582,7 @@ class StoredEncoding(ValueEncoding):
         self._named = _records_in(type)
 
     def encode(self, value: Any) -> bytes:
-        return value.data if value.__class__ is Encoded else ValueEncoding.encode(self, value)
+        return value.data if value.__class__ is ReadyBytes else ValueEncoding.encode(self, value)
 
     def _meet(self, kind: Any) -> None:
         if self._named is None or kind in self._named or self._registry.writer_of(kind) is not None:
