@@ -1,11 +1,13 @@
 """Locks for very many things, several held by one body, leases, and bodies that would wait for themselves."""
 
 import asyncio
+from itertools import product
 from typing import Any
 
 import pytest
 
 from copycat import Copycat
+from copycat.collections import DistributedMap
 from copycat.coordination import (
     DistributedLeaderElection,
     DistributedLock,
@@ -15,14 +17,23 @@ from copycat.coordination import (
     DistributedSemaphore,
     hold_all,
 )
-from copycat.errors import ConfigurationError, LockLostError, LockTimeoutError, SerializationError, UsageError
+from copycat.errors import (
+    AlreadyHeldError,
+    ConfigurationError,
+    LeadershipLostError,
+    LockLostError,
+    LockTimeoutError,
+    NotHeldError,
+    SerializationError,
+    UsageError,
+)
 from copycat.testing import local_client
 from tests.coordination.support import turns
 from tests.resource.harness import Replicas, connect
 
 KINDS = (
     *(DistributedLocks, DistributedLock, DistributedReadWriteLock, DistributedSemaphore),
-    *(DistributedLeaderElection, DistributedQueue),
+    *(DistributedLeaderElection, DistributedQueue, DistributedMap),
 )
 
 
@@ -100,9 +111,73 @@ async def test_the_locks_of_a_lost_session_go_to_those_who_wait_for_them(cc: Cop
 async def test_a_thing_is_what_a_map_takes_as_a_key(cc: Copycat) -> None:
     orders = await cc.create("orders", DistributedLocks[int])
 
-    for wrong in ("1", 1.5, None, True):
+    for call, wrong in product((orders.hold, orders.lock, orders.try_lock, orders.unlock), ("1", 1.5, None, True)):
         with pytest.raises(SerializationError):
-            orders.hold(wrong)  # type: ignore[arg-type]  # as programs without types may
+            call(wrong)
+    with pytest.raises(SerializationError, match="DistributedLocks 'orders': '1' is not int"):
+        orders.hold("1")  # type: ignore[arg-type]  # as programs without types may
+
+
+async def test_the_lock_of_a_thing_is_held_without_a_body_until_it_is_unlocked(cc: Copycat, other: Copycat) -> None:
+    orders, others = [await each.create("orders", DistributedLocks[int]) for each in (cc, other)]
+    first, second = await orders.lock(1), await orders.try_lock(2)
+    assert second is not None
+    assert await others.try_lock(1) is None
+    following = others.lock(1)
+
+    for wrong, message in [((3,), "'orders' for 3 is not held by this handle,"), ((1, second), f"by token {second}")]:
+        with pytest.raises(NotHeldError, match=message):
+            orders.unlock(*wrong)
+    await orders.unlock(1, first)
+
+    assert await following > second > first
+    await orders.unlock(2)
+    assert [await orders.is_locked(order) for order in (1, 2)] == [True, False]
+    with pytest.raises(NotHeldError):
+        orders.unlock(1)
+
+
+async def test_each_unlock_tells_of_its_loss_once_unless_the_lock_was_taken_again(cc: Copycat) -> None:
+    orders = await cc.create("orders", DistributedLocks[int])
+    for order in (1, 2):
+        await orders.lock(order)
+    local_client(cc).expire()
+    await orders.lock(2)
+
+    await orders.unlock(2)
+    with pytest.raises(LockLostError):
+        orders.unlock(1)
+    for order in (1, 2):
+        with pytest.raises(NotHeldError):
+            orders.unlock(order)
+
+
+async def test_a_lock_that_was_granted_and_given_up_is_not_there_to_be_unlocked(cc: Copycat) -> None:
+    orders = await cc.create("orders", DistributedLocks[int])
+    claim = orders.lock(1)
+    await turns()
+    claim.cancel()
+
+    with pytest.raises(NotHeldError):
+        orders.unlock(1)
+    assert not await orders.is_locked(1)
+
+
+@pytest.mark.parametrize("is_handed_on", [False, True])
+async def test_the_token_of_a_thing_guards_writes_while_it_is_held(
+    cc: Copycat, other: Copycat, is_handed_on: bool
+) -> None:
+    orders, writer = await cc.create("orders", DistributedLocks[int]), other if is_handed_on else cc
+    seen = await writer.create("orders", DistributedLocks[int]) if is_handed_on else orders
+    states = await writer.create("states", DistributedMap[int, str])
+    guard = seen.guard(await orders.lock(7))
+    await states.put(7, "paid", guard=guard)
+    await orders.unlock(7)
+    await orders.lock(7)
+
+    with pytest.raises(LockLostError, match="not applied"):
+        await states.put(7, "cancelled", guard=guard)
+    assert await states.get(7) == "paid"
 
 
 # -- several, or none --------------------------------------------------------------------------------------------------
@@ -252,6 +327,18 @@ async def test_a_lease_that_makes_no_sense_is_refused_at_the_call(leased: Any, l
         leased[0](lease=lease)
 
 
+async def test_a_leadership_ends_with_its_lease(cc: Copycat, other: Copycat) -> None:
+    election, others = [await each.create("election", DistributedLeaderElection) for each in (cc, other)]
+    with pytest.raises(ConfigurationError, match="a lease is"):
+        election.lead(lease=0)
+
+    with pytest.raises(LeadershipLostError, match="its lease is over"):
+        async with election.lead(lease=0.001):
+            await asyncio.Event().wait()
+
+    await _enter(others.lead())
+
+
 # -- bodies that would wait for themselves -----------------------------------------------------------------------------
 
 
@@ -268,7 +355,7 @@ async def test_a_body_that_would_wait_for_itself_is_told_at_once(cc: Copycat) ->
     election = await cc.create("election", DistributedLeaderElection)
     for scope, waits in (
         (lock.hold(), [lambda: _enter(lock.hold()), lambda: _enter(again.hold()), lambda: lock.lock()]),
-        (locks.hold(1), [lambda: _enter(locks.hold(1))]),
+        (locks.hold(1), [lambda: _enter(locks.hold(1)), lambda: locks.lock(1)]),
         (rules.read(), [lambda: _enter(rules.write())]),
         (rules.write(), [lambda: _enter(rules.read())]),
         (gpus.hold(limit=3, permits=2), [lambda: _enter(gpus.hold(limit=3, permits=2))]),
@@ -279,7 +366,7 @@ async def test_a_body_that_would_wait_for_itself_is_told_at_once(cc: Copycat) ->
                 with pytest.raises(UsageError, match="would wait for itself: pass `held` on"):
                     await wait()
     async with lock.hold():
-        with pytest.raises(LockTimeoutError, match="would wait for itself"):
+        with pytest.raises(AlreadyHeldError, match="would wait for itself"):
             await lock.lock(timeout=3600)
         assert await lock.try_lock() is None
     async with again.hold(timeout=0):

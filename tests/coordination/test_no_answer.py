@@ -16,7 +16,7 @@ from copycat.coordination import (
     hold_all,
 )
 from copycat.errors import LockTimeoutError, NoAnswerError, NoLeaderError
-from tests.coordination.support import client, handles, turns
+from tests.coordination.support import client, for_ever, handles, turns
 from tests.raft.client.loops import now, virtual
 from tests.resource.harness import Replicas
 
@@ -35,6 +35,8 @@ DOORS: Final[dict[str, tuple[Any, Callable[[Any], Any] | None, Callable[..., Awa
     "lock": (DistributedLock, lambda x: x.hold(), lambda x, **t: x.lock(**t)),
     "hold": (DistributedLock, lambda x: x.hold(), lambda x, **t: entered(x.hold(**t))),
     "hold one of many": (DistributedLocks, lambda x: x.hold(7), lambda x, **t: entered(x.hold(7, **t))),
+    "lock one of many": (DistributedLocks, lambda x: x.hold(7), lambda x, **t: x.lock(7, **t)),
+    "run": (DistributedLeaderElection, lambda x: x.lead(), lambda x, **t: x.run(for_ever, **t)),
     "read": (DistributedReadWriteLock, lambda x: x.write(), lambda x, **t: entered(x.read(**t))),
     "write": (DistributedReadWriteLock, lambda x: x.read(), lambda x, **t: entered(x.write(**t))),
     "permits": (DistributedSemaphore, lambda x: x.hold(limit=1), lambda x, **t: entered(x.hold(limit=1, **t))),

@@ -8,6 +8,7 @@ from typing import TypeVar
 
 from copycat import group
 from copycat.blocking.bridge import Bridge
+from copycat.blocking.holding import PlainScope
 from copycat.blocking.mirroring import MapMirror
 from copycat.errors import CopycatError
 from copycat.resource import Timeout
@@ -15,7 +16,7 @@ from copycat.resource import Timeout
 V = TypeVar("V")
 
 
-class Team(MapMirror[str, V]):
+class Team(PlainScope, MapMirror[str, V]):
     """The members of a group by name, for the body of the `with` in which this process is one of them.
 
     It is a live copy, as `MapMirror`: of one moment, some milliseconds ago. For moments, two members may see

@@ -13,7 +13,7 @@ from types import TracebackType
 from typing import Any, Generic, TypeVar, overload
 
 from copycat.coordination.claims import Claimant, ClaimFuture, Grant
-from copycat.coordination.scope import HeldScope, reason
+from copycat.coordination.scope import AsyncScope, HeldScope, reason
 from copycat.errors import ConfigurationError, LockTimeoutError, LostError, NoAnswerError, UsageError
 from copycat.util.first_guesses import formerly
 from copycat.util.waiting import check_timeout
@@ -27,7 +27,7 @@ E = TypeVar("E", bound=Grant)
 
 
 @formerly("stand_in", "leave")
-class HeldTogether(Generic[R]):
+class HeldTogether(AsyncScope, Generic[R]):
     """A scope around other scopes, with one body.
 
     enter: enters them one after the other, and appends each at once to the list that it is given. Its result is what
@@ -37,6 +37,10 @@ class HeldTogether(Generic[R]):
     def __init__(self, enter: Callable[[list[HeldScope[Any]]], Awaitable[R]]) -> None:
         self._enter: Callable[[list[HeldScope[Any]]], Awaitable[R]] | None = enter
         self._scopes: list[HeldScope[Any]] = []
+
+    @property
+    def _example(self) -> str:
+        return "hold_all(...) or jobs.take_many(...) as held"
 
     async def __aenter__(self) -> R:
         enter, self._enter = self._enter, None
