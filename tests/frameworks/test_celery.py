@@ -134,6 +134,33 @@ def test_a_result_is_known_until_it_is_forgotten(app: Any) -> None:
     assert app.AsyncResult(result.id).state == "PENDING"
 
 
+def test_a_caller_gets_each_state_of_a_task_once_and_in_order(app: Any) -> None:
+    result, told = app.AsyncResult("progress"), []
+    app.backend.store_result(result.id, 0, "BUSY")
+
+    def work() -> None:  # called between two looks, when the caller listens
+        if len(told) == 1:
+            for percent in (30, 60):
+                app.backend.store_result(result.id, percent, "BUSY")
+            app.backend.mark_as_failure(result.id, ValueError("no"))
+
+    with pytest.raises(ValueError, match="no"):
+        result.get(timeout=SOON, interval=0.01, on_interval=work, on_message=told.append)
+
+    assert [each["result"] for each in told] == [0, 30, 60, ANY]
+
+
+def test_failures_may_expire_at_another_time_than_other_results(place: Location) -> None:
+    backend = celery.Celery(backend=f"copycat://{place}", set_as_current=False, result_failure_expires=0.01).backend
+    backend.store_result("lasting", 1, "SUCCESS")
+    backend.store_result("brief", ValueError("no"), "FAILURE")
+
+    pauses = Backoff(0.01)
+    while backend.get_state("brief") != "PENDING":
+        pauses.block()
+    assert backend.get_state("lasting") == "SUCCESS"
+
+
 def test_workers_answer_questions(app: Any) -> None:
     (answer,) = app.control.ping(timeout=SOON, limit=1)
 
@@ -284,6 +311,18 @@ def test_results_of_a_group_may_be_more_than_one_answer_holds(app: Any) -> None:
         app.backend.store_result(each, "x" * 1_000_000, "SUCCESS")
 
     assert sum(map(len, app.ResultSet([app.AsyncResult(each) for each in ids]).get(timeout=SOON))) == 17_000_000
+
+
+@pytest.mark.skipif(celery.VERSION < (5, 7), reason="Celery compresses results since 5.7")
+def test_a_compressed_result_takes_less_memory_and_needs_no_setting_to_be_read(app: Any, place: Location) -> None:
+    writer = celery.Celery("shop", backend=f"copycat://{place}", set_as_current=False)
+    writer.conf.result_compression = "zlib"
+    orders = [{"order": number, "state": "paid"} for number in range(100)]
+
+    writer.backend.store_result("compressed", orders, "SUCCESS")
+
+    assert len(place.handle("celery/results", DistributedMap).get("celery-task-meta-compressed")) < len(str(orders)) / 5
+    assert app.AsyncResult("compressed").get(timeout=SOON) == orders
 
 
 def test_a_task_that_is_too_large_is_refused_where_it_is_sent(app: Any, place: Location) -> None:

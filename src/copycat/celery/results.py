@@ -2,7 +2,8 @@
 its `Parts`."""
 
 from asyncio import gather
-from collections.abc import Iterable, Iterator
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from threading import Event
 from time import monotonic
@@ -10,7 +11,7 @@ from typing import Any, Final
 
 from celery.backends.base import KeyValueStoreBackend
 from celery.exceptions import TimeoutError
-from celery.states import EXCEPTION_STATES, READY_STATES, SUCCESS
+from celery.states import EXCEPTION_STATES, FAILURE, PENDING, READY_STATES, SUCCESS
 from kombu.utils.encoding import bytes_to_str
 
 from copycat import collections
@@ -42,6 +43,8 @@ class Backend(KeyValueStoreBackend):
     key_t = bytes_to_str
     supports_native_join = True
     supports_autoexpire = True
+    supports_result_compression = True
+    supports_failure_expires = True
     persistent = True
 
     def __init__(self, app: Any, url: str | None = None, **options: Any) -> None:
@@ -51,6 +54,9 @@ class Backend(KeyValueStoreBackend):
         self._place = Location(url or "", how.get("open"), setting=SETTING, patience=patience)
         self._workplace = Location(url or "", how.get("open"), setting=SETTING)  # for workers, which have time
         self._lifetime = self.prepare_expires(self.expires, type=float) or None
+        self._failure_lifetime = self._lifetime
+        if (of_failures := app.conf.get("result_failure_expires")) is not None:
+            self._failure_lifetime = self.prepare_expires(of_failures, type=float) or None
 
     def as_uri(self, include_password: bool = False) -> str:
         """The URL as it was given, for logs: there is no password in it."""
@@ -81,10 +87,13 @@ class Backend(KeyValueStoreBackend):
 
     def set(self, key: str, value: Any) -> None:
         """Store something for a key. Raises TooLargeError."""
+        self._put(key, value, self._lifetime)
+
+    def _put(self, key: str, value: Any, ttl: float | None) -> None:
         try:
-            old = self._kept.put(key, value, ttl=self._lifetime)
+            old = self._kept.put(key, value, ttl=ttl)
         except TooLargeError:
-            results, ttl = self._workplace.handle(RESULTS, ResultMap), self._lifetime
+            results = self._workplace.handle(RESULTS, ResultMap)
             with refusing("the result"):
                 write = _parts(self._workplace).write
                 old = self._workplace.loop.wait(write, value, lambda name: results.put(key, [name], ttl=ttl), ttl=ttl)
@@ -107,14 +116,15 @@ class Backend(KeyValueStoreBackend):
         meta = self._get_result_meta(result=result, state=state, traceback=traceback, request=request)
         meta["task_id"] = bytes_to_str(task_id)
         key, data = self.get_key_for_task(task_id), self.encode(meta)
+        ttl = self._failure_lifetime if state == FAILURE else self._lifetime
         try:
-            if (there := self._kept.put_if_absent(key, data, ttl=self._lifetime)) is None:
+            if (there := self._kept.put_if_absent(key, data, ttl=ttl)) is None:
                 return result
         except TooLargeError:
             there = self._kept.get(key)
         if (there := self._whole(key, there)) is None or self.decode_result(there)["status"] != SUCCESS:
             try:
-                self.set(key, data)
+                self._put(key, data, ttl)
             except TooLargeToStoreError as error:
                 if state not in EXCEPTION_STATES:
                     raise  # Celery stores that as the end of the task
@@ -143,6 +153,13 @@ class Backend(KeyValueStoreBackend):
         if value and self._results.touch(key, ttl=value) and isinstance(found := self._results.get(key), list):
             self._place.loop.wait(_parts(self._place).keep, found[0], value)
 
+    def wait_for_pending(self, result: Any, on_message: Any = None, **options: Any) -> Any:
+        """Wait as `AsyncResult.get` does. on_message: is called with each state of the task, such as its progress."""
+        if on_message is not None:
+            waiting = {name: options[name] for name in ("timeout", "interval", "on_interval") if name in options}
+            self.wait_for(result.id, on_message=on_message, **waiting)
+        return super().wait_for_pending(result, **options)
+
     def wait_for(
         self,
         task_id: str,
@@ -150,17 +167,18 @@ class Backend(KeyValueStoreBackend):
         interval: float = 0.5,
         no_ack: bool = True,
         on_interval: Any = None,
+        on_message: Any = None,
     ) -> Any:
         """Wait until a task is done. Raises TimeoutError, and what `on_interval` does: that a task before it failed.
 
         A caller that waits also waits for the cluster: until its time is up, or for half a minute.
         """
         self._ensure_not_eager()
-        began, pauses = monotonic(), Backoff(FIRST_LOOK_SECONDS)
+        began, pauses, progress = monotonic(), Backoff(FIRST_LOOK_SECONDS), Progress(self, task_id, on_message)
         while True:
             rest = None if timeout is None else max(0.0, began + timeout - monotonic())
             try:
-                return self._wait_for(task_id, rest, interval, on_interval)
+                return self._wait_for(task_id, rest, interval, on_interval, progress)
             except TROUBLE as error:
                 if rest == 0:
                     raise TimeoutError(f"The operation timed out: {error}") from error
@@ -168,16 +186,18 @@ class Backend(KeyValueStoreBackend):
                     raise
             pauses.block()
 
-    def _wait_for(self, task_id: str, timeout: float | None, interval: float, on_interval: Any) -> Any:
-        meta = self.get_task_meta(task_id)
+    def _wait_for(
+        self, task_id: str, timeout: float | None, interval: float, on_interval: Any, progress: "Progress"
+    ) -> Any:
+        meta = progress.look()
         if meta["status"] in READY_STATES:
             if on_interval:
                 on_interval()  # that may have become known since the caller looked
             return meta
         until = None if timeout is None else monotonic() + timeout
-        changed = Event()
-        with self._heard(self.get_key_for_task(task_id), changed):
-            while (meta := self.get_task_meta(task_id))["status"] not in READY_STATES:
+        changed = progress.changed
+        with self._heard(self.get_key_for_task(task_id), progress.hear):
+            while (meta := progress.look())["status"] not in READY_STATES:
                 rest = LOOK_SECONDS if until is None else min(until - monotonic(), LOOK_SECONDS)
                 if rest <= 0:
                     raise TimeoutError("The operation timed out.")
@@ -219,14 +239,11 @@ class Backend(KeyValueStoreBackend):
                     raise
 
     @contextmanager
-    def _heard(self, key: str, changed: Event) -> Iterator[None]:
-        """Set an event whenever something is stored for a key. Both kinds of that are asked for at once."""
+    def _heard(self, key: str, hear: Callable[[Any], object]) -> Iterator[None]:
+        """Have `hear` called whenever something is stored for a key. Both kinds of that are asked for at once."""
         loop, results = self._place.loop, self._place.handle(RESULTS, ResultMap)
 
         async def listen() -> tuple[Any, ...]:
-            def hear(_: object) -> None:
-                changed.set()
-
             return await gather(
                 in_time(results, results.on_add, hear, key=key), in_time(results, results.on_update, hear, key=key)
             )
@@ -237,6 +254,37 @@ class Backend(KeyValueStoreBackend):
         finally:
             for listener in listeners:
                 loop.tell(listener.close)
+
+
+class Progress:
+    """The states of a task for which a caller waits. on_message: is called with each, on the caller's thread."""
+
+    def __init__(self, backend: Backend, task_id: str, on_message: Any) -> None:
+        self._backend = backend
+        self._task_id = task_id
+        self._on_message = on_message
+        self._heard: deque[Any] = deque()
+        self._told = ""
+        self.changed = Event()
+
+    def hear(self, change: collections.MapChange[str, Any]) -> None:
+        """Something was stored. Called on the loop."""
+        if self._on_message is not None and not isinstance(change.new, list):  # a large one is seen by looking
+            self._heard.append(change.new)
+        self.changed.set()
+
+    def look(self) -> Any:
+        """Return the state of the task, and pass on those that it had since the last look."""
+        meta = self._backend.get_task_meta(self._task_id)
+        if self._on_message is not None:
+            states = [self._backend.decode_result(self._heard.popleft()) for _ in range(len(self._heard))]
+            if meta["status"] in READY_STATES or not states:  # else they may be newer
+                states.append(meta)
+            for state in states:
+                if state["status"] != PENDING and repr(state) != self._told:
+                    self._told = repr(state)
+                    self._on_message(state)
+        return meta
 
 
 def _parts(place: Location) -> Parts:
