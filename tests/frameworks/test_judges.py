@@ -2,22 +2,26 @@
 
 `make judges` installs what they need, and runs this. The tests come from the source archives of the installed
 releases on PyPI. Only the name of the backend is changed. Tests that do not apply are named below, with their reasons.
+Those of Celery and kombu also run on three servers, whose leader is killed every ten seconds.
 """
 
+import asyncio
 import os
 import shutil
 import subprocess
 import sys
 import tarfile
 from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from importlib.metadata import PackageNotFoundError, version
 from importlib.util import find_spec
 from pathlib import Path
 from textwrap import dedent
+from threading import Event
 
 import pytest
 
-from copycat.testing.processes import clean_environment, free_ports
+from copycat.testing.processes import LocalCluster, clean_environment, free_ports
 
 pytestmark = [
     pytest.mark.slow,
@@ -26,7 +30,12 @@ pytestmark = [
     pytest.mark.skipif(not find_spec("pytest_rerunfailures"), reason="what they need is not installed: make judges"),
 ]
 
+KILL_SECONDS = 10.0
+
 KOMBU = """
+    import os
+    import socket
+
     import kombu
     import pytest
 
@@ -34,12 +43,15 @@ KOMBU = """
     from t.integration.common import BaseExchangeTypes, BaseMessage, BasePriority, BaseTimeToLive, BasicFunctionality
 
     @pytest.fixture
-    def connection(tmp_path_factory):
-        return kombu.Connection(f"copycat://{tmp_path_factory.getbasetemp()}/data")
+    def connection():
+        return kombu.Connection(os.environ["TEST_BROKER"])
 
     @pytest.fixture
     def invalid_connection():
-        return kombu.Connection("copycat://127.0.0.1:1", transport_options={"open": {"timeout": 0.2}})
+        with socket.socket() as deaf:
+            deaf.bind(("127.0.0.1", 0))
+            url = f"copycat://127.0.0.1:{deaf.getsockname()[1]}"
+            yield kombu.Connection(url, transport_options={"open": {"timeout": 0.2}})
 
     class TestBasic(BasicFunctionality): ...
     class TestExchanges(BaseExchangeTypes): ...
@@ -152,6 +164,7 @@ CELERY = """
 CELERY_NOT = {
     "test_scheduled": "a task for later waits in the queue, where `inspect scheduled` does not see it",
     "test_revoked_by_headers_complex_canvas": "fails on Redis, too",
+    "test_report_with_multiserver_result_backend": "names other backends, on other hosts",
     "test_trace_log_arguments": "fails on Redis, too",
     "test_task_redis_result_backend": "looks at channels of Redis's backend",
     "test_replaced_task_nesting_level_0": "expects that no worker has the task before delay() returns",
@@ -198,14 +211,48 @@ def judged(folder: Path, *arguments: str, without: Iterable[str] = (), **environ
         check=False,
     )
     assert done.returncode == 0, done.stdout[-5000:] + done.stderr[-5000:]
+    print(done.stdout.splitlines()[-1])  # noqa: T201  # for `-s`
     return int(done.stdout.split(" passed")[0].split()[-1])
 
 
-def test_kombu(tmp_path: Path) -> None:
+@pytest.fixture(params=["directory", "servers"])
+def where(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """What follows `copycat://`."""
+    directory = tmp_path_factory.mktemp("where")
+    if request.param == "directory":
+        yield f"{directory}/data"
+        return
+    cluster, is_over = LocalCluster(directory), Event()
+
+    def kill_leaders() -> int:
+        kills = 0
+        while not is_over.wait(KILL_SECONDS):
+            leader = asyncio.run(cluster.wait_for_leader())["leader"]
+            cluster.kill([leader])
+            cluster.start([leader])
+            kills += 1
+        return kills
+
+    cluster.start()
+    try:
+        asyncio.run(cluster.wait_for_leader())
+        with ThreadPoolExecutor(1) as thread:
+            killing = thread.submit(kill_leaders)
+            yield ",".join(member.address for member in cluster.members.values())
+            is_over.set()
+        print(killing.result(), "leaders were killed")  # noqa: T201  # for `-s`
+        assert killing.result() > 0
+    finally:
+        cluster.kill()
+
+
+def test_kombu(tmp_path: Path, where: str) -> None:
     folder = source("kombu", tmp_path)
     (folder / "t" / "integration" / "test_copycat.py").write_text(dedent(KOMBU), encoding="utf-8")
 
-    assert judged(folder, "--noconftest", "t/integration/test_copycat.py", without=KOMBU_NOT) >= 26
+    arguments = "--noconftest", "t/integration/test_copycat.py"
+
+    assert judged(folder, *arguments, without=KOMBU_NOT, TEST_BROKER=f"copycat://{where}") >= 26
 
 
 @pytest.fixture
@@ -228,12 +275,14 @@ def notebook(tmp_path: Path) -> Iterator[str]:
         pytest.param(("canvas",), CANVAS_NOT, 200, marks=pytest.mark.timeout(3600)),
     ],
 )
-def test_celery(suites: Iterable[str], without: Iterable[str], least: int, tmp_path: Path, notebook: str) -> None:
+def test_celery(
+    suites: Iterable[str], without: Iterable[str], least: int, tmp_path: Path, notebook: str, where: str
+) -> None:
     if find_spec("pydantic") is None:
         pytest.skip("what Celery's tests need is not installed: make judges")
     folder = source("celery", tmp_path)
     (folder / "on_copycat.py").write_text(dedent(CELERY), encoding="utf-8")
-    places = {"TEST_BROKER": f"copycat://{tmp_path}/data", "TEST_BACKEND": f"redis-notes://{tmp_path}/data"}
+    places = {"TEST_BROKER": f"copycat://{where}", "TEST_BACKEND": f"redis-notes://{where}"}
     notes = {"REDIS_HOST": "127.0.0.1", "REDIS_PORT": notebook}
     plugins = ("-p", "celery.contrib.pytest", "-p", "copycat.celery", "-p", "on_copycat", "--timeout", "300")
     files = [f"t/integration/test_{suite}.py" for suite in suites]
