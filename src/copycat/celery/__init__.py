@@ -10,12 +10,16 @@ import copycat  # noqa: F401  # first: see there what happens if a file of this 
 
 # isort: split
 
+from typing import Any
+
 import celery
+from celery.app import utils
 from celery.app.backends import BACKEND_ALIASES
 from celery.signals import celeryd_init
 from kombu.transport import TRANSPORT_ALIASES
+from kombu.utils.url import maybe_sanitize_url
 
-from copycat.celery.broker import CopycatTransport
+from copycat.celery.broker import SCHEME, CopycatTransport
 from copycat.celery.results import Backend
 from copycat.celery.schedule import Scheduler
 from copycat.plugins import check_framework
@@ -26,6 +30,15 @@ check_framework(celery, "5.4")
 
 TRANSPORT_ALIASES["copycat"] = "copycat.celery:CopycatTransport"
 BACKEND_ALIASES["copycat"] = "copycat.celery:Backend"
+
+
+def _without_password(url: Any, *arguments: Any, **options: Any) -> Any:
+    """A URL for `celery report` and `inspect conf`. Copycat's have no password, and kombu fails at several servers."""
+    return url if isinstance(url, str) and url.startswith(SCHEME) else maybe_sanitize_url(url, *arguments, **options)
+
+
+if not hasattr(utils, "sanitize_url"):  # before Celery 5.7
+    utils.maybe_sanitize_url = _without_password
 
 
 @celeryd_init.connect
