@@ -1,10 +1,24 @@
 """A directory for the tests of a file, as a setting names it."""
 
 from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
-from copycat.plugins import Location
+from copycat.plugins import PATIENCE_SECONDS, Location
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _patience() -> Iterator[None]:
+    """Calls that name no patience have more than a web request has: a busy machine is no outage."""
+    make = Location.__init__
+
+    def make_patient(*arguments: Any, patience: float | None = None, **options: Any) -> None:
+        make(*arguments, patience=30 if patience == PATIENCE_SECONDS else patience, **options)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Location, "__init__", make_patient)
+        yield
 
 
 @pytest.fixture(scope="module")

@@ -29,8 +29,10 @@ def test_all_storages_of_a_place_count_together(strategy: type, url: str) -> Non
     assert (one.test(three_an_hour, "ann"), one.test(three_an_hour, "bob")) == (False, True)
     assert other.get_window_stats(three_an_hour, "ann").remaining == 0
     assert one.hit(three_an_hour, "cid", cost=4) is False
-    one.clear(three_an_hour, "ann")
-    assert other.hit(three_an_hour, "ann") is True
+    is_sliding = strategy is limits.strategies.SlidingWindowCounterRateLimiter
+    if not is_sliding or hasattr(limits.storage.SlidingWindowCounterSupport, "clear_sliding_window"):  # not in 4.1
+        one.clear(three_an_hour, "ann")
+        assert other.hit(three_an_hour, "ann") is True
 
 
 def test_a_window_that_is_over_counts_no_longer(url: str) -> None:

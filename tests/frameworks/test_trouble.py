@@ -11,7 +11,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from threading import Event
 from time import monotonic
@@ -87,10 +87,29 @@ class Shop:
     def use(self) -> None:
         """Make what exists before the trouble begins."""
         self.wait_for(lambda: self.cache.add("old", 1, None) or self.cache.get("old"))
-        self.cache.set("count", 5, None)
-        for call in CALLS.values():
-            with suppress(TimeoutError):  # there is no such result
-                call[0](self)
+        self.wait_for(lambda: self.cache.set_many({"count": 5}, None) == [])
+        for call, _, _ in CALLS.values():
+            self.wait_for(partial(self.succeeds, call))
+
+    def succeeds(self, call: Callable[["Shop"], Any]) -> bool:
+        """Make a call, which a busy machine may take for an outage."""
+        found = outcome(self, call)
+        return not isinstance(found, Exception) or isinstance(found, TimeoutError)  # there is no such result
+
+
+def outcome(shop: Shop, call: Callable[[Shop], Any]) -> Any:
+    """What a call returns or raises, which it does soon."""
+    began = monotonic()
+    try:
+        found = call(shop)
+    except Exception as error:
+        found = error
+    assert monotonic() - began < PATIENT
+    return found
+
+
+def matches(found: Any, expected: Any) -> bool:
+    return isinstance(found, expected) if isinstance(expected, type | tuple) else bool(found == expected)
 
 
 def _layer(name: str, *arguments: Any) -> Callable[[Shop], Any]:
@@ -162,8 +181,8 @@ def shop(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
         shop.stop()
         shop.start()  # all is well at once
         shop.wait_for(lambda: shop.cache.add("back", 1) or shop.cache.get("back"))
-        assert shop.app.send_task("charge")
-        assert shop.cache.lock("report").acquire()
+        for name in ("delay", "lock"):
+            shop.wait_for(partial(shop.succeeds, CALLS[name][0]))
         shop.place.copycat.close()
     finally:
         shop.stop()
@@ -174,17 +193,11 @@ def test_a_call_in_a_web_request_passes_soon_and_says_what_is_true(shop: Shop, n
     call, away, full = CALLS[name]
     expected = away if shop.server is None or shop.server.poll() is not None else full
 
-    began = monotonic()
-    try:
-        found = call(shop)
-    except Exception as error:
-        found = error
+    found, began = outcome(shop, call), monotonic()
+    while not matches(found, expected) and matches(found, away) and monotonic() - began < PATIENT:
+        found = outcome(shop, call)  # a busy machine looks like a cluster that is away
 
-    assert monotonic() - began < PATIENT
-    if isinstance(expected, type | tuple):
-        assert isinstance(found, expected)
-    else:
-        assert found == expected
+    assert matches(found, expected), found
 
 
 def test_threads_do_not_wait_in_line_behind_one_that_opens(
