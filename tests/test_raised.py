@@ -347,6 +347,13 @@ def test_an_error_of_a_body_or_a_function_reaches_its_caller(place: str, error: 
     assert len(trip.calls) > 1
 
 
+@pytest.fixture
+def ctrl_c() -> None:
+    """As in a new process: a server that ran in this one may have left its handler behind."""
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+@pytest.mark.usefixtures("ctrl_c")
 def test_what_comes_from_outside_passes_a_callback() -> None:
     """Ctrl-C where Python raises it at any place of the main thread, and the end of a task that was cancelled."""
     with pytest.raises(KeyboardInterrupt), Contained():
@@ -366,6 +373,7 @@ def test_what_comes_from_outside_passes_a_callback() -> None:
     asyncio.run(cancel())
 
 
+@pytest.mark.usefixtures("ctrl_c")
 def test_ctrl_c_ends_a_program_whose_worker_is_at_a_job() -> None:
     done: list[str] = []
 
