@@ -174,7 +174,7 @@ class Backend(KeyValueStoreBackend):
         A caller that waits also waits for the cluster: until its time is up, or for half a minute.
         """
         self._ensure_not_eager()
-        began, pauses, progress = monotonic(), Backoff(FIRST_LOOK_SECONDS), Progress(self, task_id, on_message)
+        began, pauses, progress = monotonic(), Backoff(FIRST_LOOK_SECONDS), TaskProgress(self, task_id, on_message)
         while True:
             rest = None if timeout is None else max(0.0, began + timeout - monotonic())
             try:
@@ -187,7 +187,7 @@ class Backend(KeyValueStoreBackend):
             pauses.block()
 
     def _wait_for(
-        self, task_id: str, timeout: float | None, interval: float, on_interval: Any, progress: "Progress"
+        self, task_id: str, timeout: float | None, interval: float, on_interval: Any, progress: "TaskProgress"
     ) -> Any:
         meta = progress.look()
         if meta["status"] in READY_STATES:
@@ -256,7 +256,7 @@ class Backend(KeyValueStoreBackend):
                 loop.tell(listener.close)
 
 
-class Progress:
+class TaskProgress:
     """The states of a task for which a caller waits. on_message: is called with each, on the caller's thread."""
 
     def __init__(self, backend: Backend, task_id: str, on_message: Any) -> None:
