@@ -11,6 +11,7 @@ from pathlib import Path
 
 from benchmarks import (
     alone,
+    calls,
     commands,
     core,
     crowds,
@@ -65,6 +66,7 @@ BENCHMARKS: Sequence[Benchmark] = (
     life.BENCHMARK,
     startup.BENCHMARK,
     threads.BENCHMARK,
+    calls.BENCHMARK,
     secured.BENCHMARK,
     ratios.BENCHMARK,
     peers.BENCHMARK,

@@ -45,8 +45,8 @@ def add(one, other):
 """
 PAGE = "x" * 200
 BETWEEN = (
-    "What stands between Copycat and Redis: a write waits for its flush, but for those in memory. And each call goes "
-    "from its thread to an event loop, on to the process that keeps the directory, and the same way back."
+    "What stands between Copycat and Redis: a write waits for its flush, but for those in memory. And the process that "
+    "keeps the directory runs Python."
 )
 
 
@@ -116,8 +116,8 @@ def repeated(call: Callable[[], object], seconds: float) -> Figures:
     return {"per_second": count / (time.perf_counter() - began)}
 
 
-def calls(place: str) -> dict[str, Callable[[], object]]:
-    """What one process does on a system, again and again."""
+def calls(place: str, of_limits: str = "") -> dict[str, Callable[[], object]]:
+    """What one process does on a system, again and again. of_limits: the place as `limits` writes it."""
     from django.conf import settings
     from limits import parse
     from limits.storage import storage_from_string
@@ -131,7 +131,7 @@ def calls(place: str) -> dict[str, Callable[[], object]]:
     from copycat.django import Cache
 
     cache: Any = Cache(place, {}) if place.startswith("copycat") else RedisCache(place, {})
-    limiter, limit = FixedWindowRateLimiter(storage_from_string(place)), parse("1000000000/hour")
+    limiter, limit = FixedWindowRateLimiter(storage_from_string(of_limits or place)), parse("1000000000/hour")
     reads = {READ: cache}
     if place.startswith("copycat"):
         reads[READ_COPY] = Cache(place, {"OPTIONS": {"LIVE_COPY": True, "PATH": "copied"}})

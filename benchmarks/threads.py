@@ -53,7 +53,7 @@ async def await_puts(values: DistributedMap[str, int], seconds: float) -> Figure
     return figures(latencies, time.perf_counter() - began, time.process_time() - cpu)
 
 
-async def wait_for(call: Callable[[], None], seconds: float, *, threads: int = 1, puts: int = 1) -> Figures:
+async def wait_for(call: Callable[[], object], seconds: float, *, threads: int = 1, puts: int = 1) -> Figures:
     """Calls of so many puts, one after the other in each thread."""
 
     def work(_thread: int) -> list[float]:

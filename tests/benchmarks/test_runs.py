@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from benchmarks import (
     alone,
+    calls,
     cluster,
     commands,
     core,
@@ -105,6 +106,7 @@ ATTEMPTS = 3
         life.BENCHMARK,
         startup.BENCHMARK,
         threads.BENCHMARK,
+        calls.BENCHMARK,
         secured.BENCHMARK,
         gateway.BENCHMARK,
     ],

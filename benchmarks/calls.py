@@ -1,0 +1,147 @@
+"""How long one call of a blocking program takes on Copycat and on Redis, in rounds that alternate.
+
+Both keep the data in a process of their own, are reached by a Unix socket, and flush each write before they answer.
+"""
+
+import shutil
+import statistics
+import subprocess
+import time
+from asyncio import to_thread
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import ExitStack, asynccontextmanager, contextmanager
+from functools import partial
+from importlib import import_module
+from importlib.util import find_spec
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from benchmarks import frameworks, startup
+from benchmarks.benchmark import Benchmark, BenchmarkError, Case, Options, Picture, Plan
+from benchmarks.figures import PER_SECOND, Column, Ratio
+from benchmarks.frameworks import COPYCAT, HIT, PAGE, READ, REDIS, WRITE
+from benchmarks.threads import CPU, THREADS, wait_for
+from copycat import blocking
+from copycat.cli.measuring import Figures
+
+MEDIAN_US = Column("median_us", "median µs")
+EACH_US = Column("each_us", "µs for each")
+GET, PUT, ADD = "get", "put", "add"
+NAMES = {GET: GET, PUT: PUT, ADD: ADD, READ: "cache.get of Django", WRITE: "cache.set of Django", HIT: "a rate limit"}
+SHORT = "a short program"
+PROGRAMS = {
+    COPYCAT: """
+from copycat import blocking
+
+with blocking.open(sys.argv[1], shared=True) as cc:
+    cc.get("values", blocking.DistributedMap[str, str]).get("page")
+""",
+    REDIS: "import redis",
+}
+START_SECONDS = 10.0
+
+Calls = dict[str, Callable[[], object]]
+
+
+@contextmanager
+def of_copycat(directory: Path, options: Options) -> Iterator[Calls]:
+    """Calls to the keeper of a directory."""
+    with startup.used(str(directory), by=options.pick(2, 1)), blocking.open(directory, shared=True) as cc:
+        values = cc.create("values", blocking.DistributedMap[str, str])
+        counter = cc.create("counter", blocking.DistributedCounter)
+        values.put("page", PAGE)
+        own: Calls = {GET: partial(values.get, "page"), PUT: partial(values.put, "page", PAGE), ADD: counter.add}
+        yield own | frameworks.calls(f"copycat://{directory}")
+
+
+@contextmanager
+def of_redis(program: str, directory: Path) -> Iterator[Calls]:
+    """The same calls to a server of Redis."""
+    socket = directory / "redis.socket"
+    durable = ["--appendonly", "yes", "--appendfsync", "always", "--save", ""]
+    command = [program, "--port", "0", "--unixsocket", str(socket), *durable]
+    with subprocess.Popen(command, cwd=directory, stdout=subprocess.DEVNULL) as process:
+        try:
+            until = time.monotonic() + START_SECONDS
+            while not socket.exists():
+                if time.monotonic() > until:
+                    raise BenchmarkError(f"redis-server did not start within {START_SECONDS:g} s")
+                time.sleep(0.01)
+            with import_module("redis").Redis(unix_socket_path=str(socket)) as client:
+                client.set("page", PAGE)
+                own: Calls = {
+                    GET: partial(client.get, "page"),
+                    PUT: partial(client.set, "page", PAGE),
+                    ADD: partial(client.incr, "counter"),
+                }
+                yield own | frameworks.calls(f"unix://{socket}", of_limits=f"redis+unix://{socket}")
+        finally:
+            process.kill()
+
+
+async def timed(call: Callable[[], object], seconds: float, threads: int) -> Figures:
+    """One call after the other in each thread."""
+    found = await wait_for(call, seconds, threads=threads)
+    return {**found, "median_us": (found["median_ms"] or 0) * 1000, "each_us": 1e6 / (found["per_second"] or 1)}
+
+
+async def started(text: str, directory: Path, repeats: int) -> Figures:
+    """A program in an interpreter of its own, from its start to its end."""
+    used = []
+    for _ in range(repeats):
+        before = startup.children_seconds()
+        await startup.output_of(f"import sys\n{text}", directory)
+        used.append(startup.children_seconds() - before)
+    return {"cpu_us": statistics.median(used) * 1e6}
+
+
+def among_threads(what: str) -> str:
+    """The name of a case with several threads."""
+    return f"{what}, from {THREADS} threads"
+
+
+@asynccontextmanager
+async def prepare(options: Options) -> AsyncIterator[Plan]:
+    if missing := [name for name in ("django", "limits") if find_spec(name) is None]:
+        yield Plan([], notes=[f"{', '.join(missing)} is not installed: pip install -e '.[examples]'."])
+        return
+    stack, notes = ExitStack(), [f"The short program of {REDIS} only imports its client."]
+    with TemporaryDirectory(prefix="calls-", dir=options.directory) as folder:
+        try:
+            data = Path(folder) / "data"
+            systems = {COPYCAT: await to_thread(stack.enter_context, of_copycat(data, options))}
+            if (program := shutil.which("redis-server")) is None or find_spec("redis") is None:
+                notes = ["Redis was left out: redis-server or the package redis is not there."]
+            else:
+                systems[REDIS] = await to_thread(stack.enter_context, of_redis(program, Path(folder)))
+            rows = [
+                *((name, what, 1) for what, name in NAMES.items()),
+                *((among_threads(what), what, THREADS) for what in (GET, PUT)),
+            ]
+            cases = [
+                Case(f"{system}: {name}", partial(timed, calls[what], options.seconds, threads))
+                for name, what, threads in rows
+                for system, calls in systems.items()
+            ]
+            repeats = options.pick(3, 1)
+            cases += [Case(f"{each}: {SHORT}", partial(started, PROGRAMS[each], data, repeats)) for each in systems]
+            yield Plan(cases, notes=notes)
+        finally:
+            await to_thread(stack.close)
+
+
+BENCHMARK = Benchmark(
+    name="calls",
+    question="How long one blocking call takes in a shared directory, and on Redis that flushes each write, too.",
+    columns=(MEDIAN_US, EACH_US, PER_SECOND, CPU),
+    picture=Picture(MEDIAN_US),
+    prepare=prepare,
+    ratios=tuple(
+        Ratio(name=f"{name}: {COPYCAT} / {REDIS}", key=column.key, case=f"{COPYCAT}: {name}", to=f"{REDIS}: {name}")
+        for name, column in (
+            *((name, MEDIAN_US) for name in NAMES.values()),
+            *((among_threads(what), EACH_US) for what in (GET, PUT)),
+            (SHORT, CPU),
+        )
+    ),
+)
