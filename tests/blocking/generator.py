@@ -88,6 +88,7 @@ WAYS = {
 
 OWN_WAYS = {
     **dict.fromkeys(("Copycat.create", "Copycat.get"), "handle"),
+    **dict.fromkeys(("Copycat.exists", "Copycat.delete", "Copycat.paths", "Resource.delete"), "call"),
     "DistributedLeaderElection.on_election": "work",
     "DistributedQueue.run": "employ",
     **dict.fromkeys(("DistributedLock.guard", "DistributedLocks.guard", "DistributedLeaderElection.guard"), "at once"),
@@ -222,7 +223,7 @@ def class_pair(source: ast.ClassDef, text: str, module: str) -> Iterator[str]:
         if isinstance(each, Function) and each.name[0] != "_" and f"{name}.{each.name}" not in BY_HAND | AUTHORS
     ]
     body = [quoted(CLASSES.get(name) or ast.get_docstring(source), WIDTH + 4), behind]
-    body += [waiting(each, text, OWN_WAYS.get(f"{name}.{each.name}")) for each in methods]
+    body += [waiting(each, text, OWN_WAYS.get(f"{name}.{each.name}") or simple_way(each, source)) for each in methods]
     if name in STARTS:
         head = f'"""Operations of a {name} that are started, and not waited for."""\n{behind}'
         started = [starting(each) for each in methods if is_started(each)]
@@ -254,6 +255,26 @@ def waiting(method: Function, text: str, own_way: str | None) -> str:
     elif "property" in decorators(method):
         body = call[0]
     return f"{head}\n{indented(quoted(ast.get_docstring(method)), f'return {body}')}"
+
+
+def simple_way(method: Function, owner: ast.ClassDef) -> str | None:
+    """The way of a method that any thread may run; None for others.
+
+    Such a one returns a command or a query, and changes nothing in its handle. Commands of claims change what is held.
+    """
+    nodes = list(ast.walk(method))
+    if not is_started(method) or any(
+        isinstance(getattr(each, "ctx", None), ast.Store | ast.Del)
+        and not isinstance(each, ast.Name | ast.Tuple | ast.Starred)
+        for each in nodes
+    ):
+        return None
+    allowed = {"self.query", "self.command"} if owner.name in STARTS else {"self.query"}
+    others = {f"self.{each.name}": each for each in owner.body if isinstance(each, Function) and each is not method}
+    inner = {node for each in nodes[1:] if isinstance(each, Function) for node in ast.walk(each)}
+    returned = [each.value for each in nodes if isinstance(each, ast.Return) and each not in inner]
+    called = {ast.unparse(each.func) if isinstance(each, ast.Call) else "" for each in returned} - allowed
+    return "call" if all(each in others and simple_way(others[each], owner) for each in called) else None
 
 
 def starting(method: Function) -> str:

@@ -38,6 +38,7 @@ def users(cc: blocking.Copycat) -> DistributedMap[str, int]:
 # -- a Copycat ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize("cc", ["by its loop"], indirect=True)  # a member administers
 def test_users_have_rights_without_await_too(cc: blocking.Copycat) -> None:
     cc.access.grant("ann", "users", Right.READ)
     cc.access.grant("ann", "users", Right.WRITE)

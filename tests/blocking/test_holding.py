@@ -224,7 +224,7 @@ def test_a_scope_that_was_never_left_gives_back_what_it_holds(locks: list[Distri
 
 def test_a_scope_is_kept_by_its_thread_alone(locks: list[DistributedLock], monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise it gives back too late what it holds: the next claim of the thread would wait for itself."""
-    is_seen, end = threading.Event(), Pending.end
+    is_seen, end = threading.Event(), Pending._end
 
     def end_slowly(pending: Pending[Any], result: Any, error: BaseException | None = None) -> None:
         end(pending, result, error)
@@ -232,7 +232,7 @@ def test_a_scope_is_kept_by_its_thread_alone(locks: list[DistributedLock], monke
 
     scope = locks[0].hold()
     with monkeypatch.context() as here:
-        here.setattr(Pending, "end", end_slowly)
+        here.setattr(Pending, "_end", end_slowly)
         scope.__enter__()
         kept = weakref.ref(scope)
         del scope

@@ -17,12 +17,14 @@ Source: protocol §7.1.
 """
 
 import logging
+import signal
 import struct
 from collections.abc import Callable, Iterable
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from functools import cache
 from operator import eq
+from traceback import walk_tb
 from typing import Any, Final
 from uuid import UUID
 
@@ -197,3 +199,14 @@ def _walk(data: bytes, depth: int) -> bool:
                 return False
             left = outer.pop()
     return False
+
+
+def is_of_signal_handler(error: BaseException) -> bool:
+    """Whether a signal handler has raised this, as for a time limit, and not the code that it has interrupted.
+
+    The code of users' types may raise anything on bad bytes, so the class of an error does not tell.
+    """
+    handlers = [getattr(each, "func", each) for each in map(signal.getsignal, signal.valid_signals()) if callable(each)]
+    codes = {getattr(getattr(each, "__call__", None), "__code__", None) for each in handlers}  # noqa: B004  # objects
+    codes.update(getattr(each, "__code__", None) for each in handlers)
+    return any(frame.f_code in codes for frame, _ in walk_tb(error.__traceback__))

@@ -187,7 +187,7 @@ class FramedConnection(asyncio.Protocol):
         self._hello = hello
         self.max_frame = group.limits.max_frame  # the largest that can be sent, in bytes
         self._max_buffered = group.limits.max_buffered
-        self._decoder = FrameDecoder(self.max_frame)
+        self.decoder = FrameDecoder(self.max_frame)
         self._transport: asyncio.Transport | None = None
         self._opened: asyncio.Future[None] | None = group.loop.create_future() if accept is None else None
         self._timer: asyncio.TimerHandle | None = None  # first the handshake's deadline, later the close's
@@ -206,7 +206,7 @@ class FramedConnection(asyncio.Protocol):
 
     def replace_large(self, instead: Instead) -> None:
         """Let a frame beyond `max_frame` not cost the connection: hand over what `instead` gives in its place."""
-        self._decoder.instead = instead
+        self.decoder.instead = instead
 
     def send_ahead_little(self) -> None:
         """The other side has said that it takes frames in parts, and echoes marks: from now on keep little between the
@@ -239,7 +239,7 @@ class FramedConnection(asyncio.Protocol):
     @property
     def is_receiving(self) -> bool:
         """Whether a frame has begun to arrive and is not whole yet."""
-        return self._decoder.is_partial
+        return self.decoder.is_partial
 
     def send(self, frame: bytes) -> None:
         size = len(frame)
@@ -308,6 +308,23 @@ class FramedConnection(asyncio.Protocol):
     def resume_reading(self) -> None:
         if self._transport is not None and not self.is_closed:
             self._transport.resume_reading()
+
+    def resume_after(self, frames: list[bytes]) -> None:
+        """Hand over frames that a `Tap` has read, and read on."""
+        if not self.is_closed:
+            self._hand_over(frames)
+            self.resume_reading()
+
+    @property
+    def carrier(self) -> asyncio.Transport | None:
+        """The transport that takes its bytes; None when there is none any more."""
+        return self._transport
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether it stands, with nothing under way in either direction."""
+        is_awaited = self.window is not None and self.window.is_awaited
+        return self.is_established and not (self.is_closed or self.buffered_bytes or self.is_receiving or is_awaited)
 
     def close(self) -> None:
         if self.is_closed:
@@ -386,18 +403,18 @@ class FramedConnection(asyncio.Protocol):
         group.bytes_in += size
         self.received_bytes += size
         try:
-            frames = self._decoder.feed(data)
+            frames = self.decoder.feed(data)
         except ProtocolError as error:
             self._fail(error)
             return
-        if self._decoder.marks or self._decoder.echoes:
+        if self.decoder.marks or self.decoder.echoes:
             self._take_marks()
         if frames:
             group.frames_in += len(frames)
             self._hand_over(frames)
 
     def _take_marks(self) -> None:
-        decoder, window = self._decoder, self.window
+        decoder, window = self.decoder, self.window
         marks, decoder.marks = decoder.marks, []
         echoes, decoder.echoes = decoder.echoes, []
         if marks and self._transport is not None:
@@ -438,7 +455,7 @@ class FramedConnection(asyncio.Protocol):
             if exception is not None:
                 error = TransportError(f"{self.remote}: connection lost: {describe_error(exception)}")
                 error.__cause__ = exception
-            elif self._decoder.is_partial:
+            elif self.decoder.is_partial:
                 error = TransportError(f"{self.remote}: closed in the middle of a frame")
         self.is_closed = True
         self.is_established = False
@@ -552,7 +569,7 @@ class FramedConnection(asyncio.Protocol):
             self._opened.set_exception(DialError(self.remote, str(error)))  # the dialler hears it; no log
         else:
             self._group.complain(self.remote.rpartition(":")[0], self.remote, str(error))
-        is_other_version = self._accept is not None and self._decoder.peer_version not in (None, VERSION)
+        is_other_version = self._accept is not None and self.decoder.peer_version not in (None, VERSION)
         if is_other_version and self._transport is not None:
             self._transport.write(PREAMBLE)  # it tells a Copycat of another version which one we speak
             in_order = True

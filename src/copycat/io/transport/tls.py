@@ -396,7 +396,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         super().__init__()
         self._above = above
         self._is_named = is_named
-        self._below: asyncio.Transport
+        self.below: asyncio.Transport
         self._tls: ssl.SSLObject | None = None
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._receive: Callable[[bytes], object] = self._shake  # what is done with bytes at this stage
@@ -410,46 +410,62 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         try:
             if len(data) <= PIECE_BYTES:
                 self._tls.write(data)
-                self._below.write(self._outgoing.read())
+                self.below.write(self._outgoing.read())
             else:
                 for start in range(0, len(data), PIECE_BYTES):
                     self._tls.write(memoryview(data)[start : start + PIECE_BYTES])
-                    self._below.write(self._outgoing.read())
+                    self.below.write(self._outgoing.read())
         except ssl.SSLError as error:
             self._break_off(error)
 
     def close(self) -> None:
-        if self._tls is not None and not self._below.is_closing():
+        if self._tls is not None and not self.below.is_closing():
             try:
                 self._tls.unwrap()
             except ssl.SSLError:
                 pass  # it has said goodbye, and does not wait for the other side to do so
             self._flush()
-        self._below.close()
+        self.below.close()
 
     def abort(self) -> None:
-        self._below.abort()
+        self.below.abort()
 
     def is_closing(self) -> bool:
-        return self._below.is_closing()
+        return self.below.is_closing()
 
     def is_reading(self) -> bool:
-        return self._below.is_reading()
+        return self.below.is_reading()
 
     def pause_reading(self) -> None:
-        self._below.pause_reading()
+        self.below.pause_reading()
 
     def resume_reading(self) -> None:
-        self._below.resume_reading()
+        self.below.resume_reading()
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        self._below.set_write_buffer_limits(high, low)
+        self.below.set_write_buffer_limits(high, low)
 
     def get_write_buffer_size(self) -> int:
-        return self._below.get_write_buffer_size()
+        return self.below.get_write_buffer_size()
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        return self._below.get_extra_info(name, default)
+        return self.below.get_extra_info(name, default)
+
+    # What a `Tap` calls, which has the socket itself. Both raise ssl.SSLError
+
+    def encrypt(self, data: bytes) -> bytes:
+        """Return what carries these bytes."""
+        cast(ssl.SSLObject, self._tls).write(data)
+        return self._outgoing.read()
+
+    def decrypt(self, data: bytes) -> bytes:
+        """Return what has arrived whole with these bytes."""
+        self._incoming.write(data)
+        read, parts = cast(ssl.SSLObject, self._tls).read, []
+        with suppress(ssl.SSLWantReadError):
+            while self._incoming.pending and (part := read(RECORD_BYTES)):  # none: the other side has said goodbye
+                parts.append(part)
+        return b"".join(parts)
 
     # What the socket's transport calls
 
@@ -486,7 +502,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         except ssl.SSLError as error:
             self._break_off(error)
         else:
-            self._receive = self._decrypt
+            self._receive = self._take_in
             if self._is_named:
                 self._above.principal = principal_of(tls.getpeercert())
             self._secured()
@@ -496,7 +512,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         self._flush()
         self._read()
 
-    def _decrypt(self, data: bytes) -> None:
+    def _take_in(self, data: bytes) -> None:
         self._incoming.write(data)
         self._read()
 
@@ -508,7 +524,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
             while incoming.pending:
                 part = read(RECORD_BYTES)
                 if not part:  # the other side has said goodbye
-                    self._below.close()
+                    self.below.close()
                     break
                 parts.append(part)
         except ssl.SSLWantReadError:
@@ -520,7 +536,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
 
     def _flush(self) -> None:
         if self._outgoing.pending:
-            self._below.write(self._outgoing.read())
+            self.below.write(self._outgoing.read())
 
     def _break_off(self, error: ssl.SSLError) -> None:
         """Close for this reason. TLS has words for it, which still leave."""
@@ -551,7 +567,7 @@ class DialledTls(TlsLayer):
         self._has_heard = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._below = with_short_reads(transport)
+        self.below = with_short_reads(transport)
         self._step()
 
     def abandon(self) -> None:
@@ -588,7 +604,7 @@ class DialledTls(TlsLayer):
     def _give_up(self, error: Exception) -> None:
         if not self.secured.done():
             self.secured.set_exception(error)
-        self._below.close()
+        self.below.close()
 
     def _explain(self, error: ssl.SSLError) -> TransportError:
         if self._is_named and isinstance(error, ssl.SSLCertVerificationError):
@@ -625,7 +641,7 @@ class AcceptedTls(TlsLayer):
         self._receive = self._begin
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._below = with_short_reads(transport)
+        self.below = with_short_reads(transport)
         self._above.connection_made(self)
 
     def _begin(self, data: bytes) -> None:
@@ -641,12 +657,12 @@ class AcceptedTls(TlsLayer):
 
     def _write_plain(self, data: bytes | bytearray | memoryview) -> None:
         if self._is_plain:
-            self._below.write(data)
+            self.below.write(data)
 
     def _shake(self, data: bytes) -> None:
         self._incoming.write(data)
         if not self._turnstile.let_through(self._step):
-            self._below.pause_reading()
+            self.below.pause_reading()
             self._is_waiting = True
 
     def _step(self) -> None:
@@ -654,7 +670,7 @@ class AcceptedTls(TlsLayer):
             return
         if self._is_waiting:
             self._is_waiting = False
-            self._below.resume_reading()
+            self.below.resume_reading()
         super()._step()
 
 

@@ -16,6 +16,7 @@ import asyncio
 import logging
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from struct import Struct as struct_Struct
 from struct import error as StructError  # noqa: N812  # a class
 from weakref import WeakValueDictionary
@@ -24,6 +25,7 @@ from msgspec import Struct
 
 from copycat.errors import CopycatError, ProtocolError, TransportError
 from copycat.io.transport.connection import FairQueue, FramedConnection
+from copycat.io.transport.tap import Tap
 from copycat.io.transport.tcp import TcpTransport
 from copycat.io.transport.tls import TlsSource
 from copycat.io.transport.transport import Connection, Transport
@@ -167,6 +169,8 @@ class SharedConnection:
         self._kept: list[bytes] = []  # what keep-alives say that wait for others
         self._alarm: asyncio.TimerHandle | None = None
         self._heartbeat: Heartbeat | None = None
+        self._tap: Tap | None = None
+        self.may_have_tap = True  # until that was tried in vain
 
     def begin(self, connection: Connection) -> None:
         """The connection was dialled."""
@@ -175,7 +179,7 @@ class SharedConnection:
             connection.replace_large(instead_of)  # it fails only the call that asked for it
             if _takes_parts(connection):
                 connection.send_ahead_little()
-                self._heartbeat = Heartbeat(connection)
+                self._heartbeat = Heartbeat(connection, self._close_tap)
         self.queue = FairQueue(connection, together=TOGETHER_BYTES_MAX)
         connection.on_close.append(self._closed)
         connection.on_writable.append(self._writable)
@@ -196,8 +200,23 @@ class SharedConnection:
         """Whether another client may join."""
         return not (self.is_in_doubt or self.connection.is_closed or self._next_number == CHANNELS_MAX)
 
+    def tap(self) -> Tap | None:
+        """The way of other threads to it; None unless it is idle, has a socket, and serves one client."""
+        connection = self.connection
+        if self._tap is None and self.may_have_tap:
+            with suppress(OSError):
+                self._tap = Tap(connection) if isinstance(connection, FramedConnection) else None
+            self.may_have_tap = self._tap is not None
+        is_alone = len(self._channels) == 1 and not (self._kept or self.queue.lines)
+        return self._tap if is_alone and self._tap is not None and self._tap.may_open else None
+
+    def _close_tap(self) -> None:
+        if self._tap is not None:
+            self._tap.close()
+
     def join(self, handler: ChannelHandler) -> Channel:
         """A channel more. `handler` is not called before the caller's turn is over."""
+        self._close_tap()
         channel = self._channels[self._next_number] = Channel(self, self._next_number, handler)
         self._next_number += 1
         if self.connection.is_closed:
@@ -213,6 +232,7 @@ class SharedConnection:
 
     def leave(self, channel: Channel) -> None:
         """A channel was closed."""
+        self._close_tap()
         self._channels.pop(channel.number, None)
         self._disown(channel)
         self._waiting.pop(channel, None)
@@ -500,10 +520,13 @@ class Heartbeat:
     A client that waits for a lock only listens, and its keep-alives are as rare as its session is long. So whenever a
     server was silent for a moment, it is asked for a sign of life, once for all clients of the connection. Sessions of
     the usual length say enough for that not to happen. The server must be one that echoes marks.
+
+    close_tap: takes the connection back from other threads.
     """
 
-    def __init__(self, connection: FramedConnection) -> None:
+    def __init__(self, connection: FramedConnection, close_tap: Callable[[], object]) -> None:
         self._connection = connection
+        self._close_tap = close_tap
         self._received = connection.received_bytes
         self._is_asked = False
         self._timer = asyncio.get_running_loop().call_later(SILENT_SECONDS, self._look)
@@ -520,6 +543,7 @@ class Heartbeat:
             connection.abort(TransportError(f"{connection.remote}: silent for {SILENT_SECONDS + ANSWER_SECONDS:g} s"))
             return
         if is_silent:
+            self._close_tap()
             connection.ask()
         self._received, self._is_asked = connection.received_bytes, is_silent
         seconds = ANSWER_SECONDS + connection.round_trip if is_silent else SILENT_SECONDS

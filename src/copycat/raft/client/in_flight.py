@@ -1,4 +1,4 @@
-"""Parts of a session: batches of commands, events, queries, and reports of what became of them.
+"""Parts of a session: batches of commands, events, queries, reports of what became of them, and what it lends.
 
 They know no asyncio, no sockets and no clock. `session` puts them together.
 
@@ -9,6 +9,7 @@ from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterator
 from math import inf
+from struct import error as StructError  # noqa: N812  # a class
 from typing import Any
 
 import msgspec
@@ -23,6 +24,7 @@ from copycat.raft.protocol.wire import (
     HEADER_EVENTS,
     HEADER_EVENTS_AFTER,
     HEADER_QUERY,
+    HEADER_RESULTS,
     REQUEST_BITS,
     Reason,
     Tag,
@@ -376,7 +378,7 @@ class Queries:
         self.to_send: list[QueryGroup] = []
         self._later: list[QueryGroup] = []  # servers asked to come back at `retry_at`
         self._asked: dict[int, QueryGroup] = {}  # by request
-        self._last_request = 0
+        self.last_request = 0
         self._backoff = backoff
         self._count_max = BATCH_COUNT_FIRST
         self.retry_at = inf
@@ -392,7 +394,7 @@ class Queries:
 
     def number_from(self, first: int) -> None:
         """Requests have numbers above this one from now on."""
-        self._last_request = first + self._last_request % (1 << REQUEST_BITS)
+        self.last_request = first + self.last_request % (1 << REQUEST_BITS)
 
     def add(self, operation: bytes, token: Token, consistency: int, sequence: int) -> None:
         """A query was called after the command `sequence`."""
@@ -441,8 +443,8 @@ class Queries:
     def _frame(self, group: QueryGroup, session: int, floor: int) -> bytes:
         if not group.blob:
             group.blob = join_operations(group.operations)
-        self._last_request += 1  # another each time, so that no answer to an earlier sending is taken for this one's
-        group.request = self._last_request
+        self.last_request += 1  # another each time, so that no answer to an earlier sending is taken for this one's
+        group.request = self.last_request
         self._asked[group.request] = group
         header = HEADER_QUERY.pack(
             Tag.QUERY, group.request, session, group.sequence, floor, group.consistency, len(group.tokens)
@@ -570,3 +572,59 @@ class Queries:
         self._growing = None
         self.send_again()
         return tokens
+
+
+# -- loans -------------------------------------------------------------------------------------------------------------
+
+_BATCH, _RESULTS, _QUERY, _ANSWER = map(int, (Tag.BATCH, Tag.RESULTS, Tag.QUERY, Tag.ANSWER))  # looked up once
+
+
+class LentSession(Struct):
+    """The numbers of a session with which a thread makes one call after the other, as long as each is simply answered.
+
+    sequence, request: of the last command and the last query that were. event_index: of the last event delivered.
+    """
+
+    id: int
+    sequence: int
+    request: int
+    floor: int
+    event_index: int
+
+    def frame(self, operation: bytes, consistency: int | None) -> bytes:
+        """The frame that the session would send for this command, or for a query with its `consistency`."""
+        if consistency is None:
+            header = HEADER_BATCH.pack(_BATCH, self.id, self.sequence + 1, self.sequence, 1)
+        else:
+            header = HEADER_QUERY.pack(_QUERY, self.request + 1, self.id, self.sequence, self.floor, consistency, 1)
+        return header + join_array([operation])
+
+    def results(self, frame: bytes, consistency: int | None) -> list[Any] | None:
+        """The result of that call, in a list, if the session would show it as soon as this frame has come.
+
+        Otherwise None, and nothing is changed: the frame is for the session.
+        """
+        try:
+            if consistency is None:
+                tag, session, first, count, index, event_index = HEADER_RESULTS.unpack_from(frame)
+                is_its = (tag, session, first, count) == (_RESULTS, self.id, self.sequence + 1, 1)
+                start = HEADER_RESULTS.size
+            else:
+                tag, request, index, event_index = HEADER_ANSWER.unpack_from(frame)
+                is_its = tag == _ANSWER and request == self.request + 1 and index >= self.floor
+                start = HEADER_ANSWER.size
+            if not is_its or event_index > self.event_index or len(results := decode_results(frame[start:])) != 1:
+                return None
+        except (StructError, ProtocolError):
+            return None
+        if index > self.floor:
+            self.floor = index
+        if consistency is None:
+            self.sequence += 1
+        else:
+            self.request += 1
+        return results
+
+    def before(self, sequence: int, request: int) -> "LentSession":
+        """The same, before a call that is to count as unanswered."""
+        return LentSession(self.id, sequence, request, self.floor, self.event_index)

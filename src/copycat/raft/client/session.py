@@ -35,6 +35,7 @@ from copycat.raft.client.in_flight import (
     Delivered,
     EventInbox,
     KeptAlive,
+    LentSession,
     Queries,
     RegistrationRefused,
     Resolved,
@@ -97,8 +98,8 @@ class ClientSession:
     __slots__ = (
         "_backoff", "_bytes_max", "_count_max", "_floor", "_in_flight", "_in_flight_bytes", "_is_awaited", "_name",
         "_new_nonce", "_nonce", "_operations", "_outbox", "_registering_at", "_resend_from", "_retry_at", "_secret",
-        "_timeout_ms", "_tokens", "ack", "events", "id", "is_bound", "is_leaving", "is_ready", "keep_alive",
-        "last_sent", "notice", "obstacle", "queries",
+        "_timeout_ms", "_tokens", "ack", "events", "id", "is_bound", "is_leaving", "is_lent", "is_ready",
+        "keep_alive", "last_sent", "notice", "obstacle", "queries",
     )  # fmt: skip
 
     def __init__(
@@ -118,6 +119,7 @@ class ClientSession:
         self.is_ready = False  # this connection's server knows a leader
         self.is_bound = False  # and has confirmed the session
         self.is_leaving = False  # nothing unsent leaves any more
+        self.is_lent = False  # nothing may be called or sent before `take_back`
         self.obstacle = ""  # why a leader refused commands, until one is executed
         self.queries = Queries(Backoff(RETRY_SECONDS_MIN, RETRY_SECONDS_MAX, random=random), bytes_max)
         self.keep_alive = KeepAlive(timeout_ms / 1000)
@@ -604,6 +606,32 @@ class ClientSession:
         """Forget queries that are done; returns those after them that were answered already."""
         self.queries.drop(is_done)
         return self._release_queries(now)
+
+    # -- lending -------------------------------------------------------------------------------------------------------
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a call has no result yet."""
+        return bool(self._in_flight or self._operations) or any(self.queries.waiting())
+
+    def lend(self) -> LentSession | None:
+        """Let a thread make calls until `take_back`; None unless the session stands, with nothing under way."""
+        if self.is_waiting or self.is_busy or self._outbox or self.obstacle or not self.is_bound:
+            return None
+        self.is_lent = True
+        return LentSession(self.id, self.last_sent, self.queries.last_request, self.floor, self.events.index)
+
+    def take_back(self, lent: LentSession) -> None:
+        """Continue after the calls that were answered meanwhile."""
+        self.is_lent = False
+        self.ack = self.last_sent = lent.sequence
+        self.queries.last_request = lent.request
+        self._floor = max(self._floor, lent.floor)
+
+    def count_as_sent(self, sent_at: float) -> None:
+        """The only call since `take_back` has left before, no earlier than `sent_at`, in the same frame."""
+        self.take_commands(sent_at)
+        self.queries.take_frames(self.id, self.last_sent, self.floor, sent_at)
 
 
 def _given_up(batch: Batch) -> CommandsRefused:
