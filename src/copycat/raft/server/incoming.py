@@ -29,6 +29,7 @@ from copycat.errors import (
 )
 from copycat.io.storage.record import decode_records
 from copycat.io.transport.transport import Connection, Principal, Role, Server, Transport
+from copycat.raft.core.events import LogAnnounced
 from copycat.raft.core.raft import Raft
 from copycat.raft.core.recovering import has_forgotten
 from copycat.raft.protocol.members import Hello, agree_version, decode_hello, encode_hello
@@ -228,6 +229,8 @@ class IncomingFrames:
             server.links.own_membership.member_moved(hello.member_id)
         if server.driver is not None and (why := why_outdated(identity, server.driver.raft, hello)):
             server.links.own_membership.outdated(hello, why)
+        if server.driver is not None:
+            server.driver.post(LogAnnounced(hello.member_id, *hello.log_end))
         server.health.clocks.heard(hello.member_id, hello.wall_ms)
 
     def hear_from(self, hello: Hello, connection: Connection) -> None:
