@@ -334,6 +334,8 @@ def _forget(
     hosts = {name: node.host for name, node in nodes.items()}
     files = {name: nodes[name].copy() for name in members if nodes[name].may_start}
     others = [member.id for member in cluster.membership.voters if member.id not in members]
+    if kind == "copy" and not others:
+        return  # such a copy names no other member, and leads until one reaches it: docs/topics/durability.md
     late = [name for name in others if name != leader][:1] if strike and leader in others else []
     mend = cluster.partition(late, [name for name in nodes if name not in late], refusing=True)
 

@@ -243,6 +243,11 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         """In order of id."""
         return sorted([*self.active_members, *self.passive_members])
 
+    def never_had(self, name: str) -> bool:
+        """Whether it is certain that this id is no member, and has never been one."""
+        known = [*(member.id for member in self.all_members), *self.removed]
+        return name not in known and len(self.removed) < REMOVED_MAX
+
     def encode(self) -> bytes:
         return msgspec.msgpack.encode(self)
 

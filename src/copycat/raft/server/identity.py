@@ -25,7 +25,14 @@ from copycat.raft.core.raft import Raft
 from copycat.raft.core.recovering import acknowledgements, electable_end
 from copycat.raft.protocol.entries import MemberStart, Recorded, to_record
 from copycat.raft.protocol.levels import OWN, Level, why_unfit, within
-from copycat.raft.protocol.members import ChangeRequest, Configuration, Hello, Member, agree_version
+from copycat.raft.protocol.members import (
+    ChangeRequest,
+    Configuration,
+    Hello,
+    Member,
+    agree_version,
+    decode_configuration,
+)
 
 
 class MemberAddresses:
@@ -357,6 +364,7 @@ class Identity(Struct, kw_only=True):
                 f"{hello.member_id} belongs to cluster {hello.cluster_id.hex()[:8]}, {self.member.id} to cluster "
                 f"{self.cluster_name}: check addresses and data directories"
             )
+        self.check_not_outgrown(hello)
         if known is not None and hello.incarnation != known:
             if hello.begins_with not in (b"", self.begins_with):
                 raise HandshakeError(
@@ -369,6 +377,24 @@ class Identity(Struct, kw_only=True):
             )
         if why := why_unfit(hello.member_id, self.in_force, hello.levels, hello.types):
             raise HandshakeError(why)
+
+    def check_not_outgrown(self, hello: Hello) -> None:
+        """Make sure that this directory is no copy from before the sender joined, which has led by its old list since.
+
+        A member gets a vote only once its joining is committed. So the only voter knows every other voter, as a member
+        or as a removed one, and so does a leader of a term as late as theirs. Raises ForeignDirectoryError.
+        """
+        raft, (last_term, _) = self.raft, hello.log_end
+        if raft is None or not last_term or hello.cluster_id != self.cluster_id or hello.member_id in self.ids:
+            return
+        if raft.voters != (self.member.id,) and not (raft.is_leader and last_term <= raft.term):
+            return
+        if decode_configuration(raft.membership.body).never_had(hello.member_id):
+            name = self.member.id
+            raise ForeignDirectoryError(
+                f"{name}'s directory is an older copy, from before {hello.member_id} joined cluster "
+                f"{self.cluster_name}: remove {name} there, then join under a new id with an empty directory"
+            )
 
     def _is_from_former_cluster(self, hello: Hello) -> bool:
         """Whether every member of this cluster belonged to that of the caller, with an earlier directory.

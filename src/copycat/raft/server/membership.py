@@ -17,7 +17,7 @@ from copycat.raft.core.leader import Leader
 from copycat.raft.core.member_lists import Membership
 from copycat.raft.core.progress import Progress
 from copycat.raft.core.raft import Raft
-from copycat.raft.inquiry import ask_cluster, change_members
+from copycat.raft.inquiry import HELLO, change_members
 from copycat.raft.protocol.members import (
     Change,
     ChangeOutcome,
@@ -27,6 +27,7 @@ from copycat.raft.protocol.members import (
     Member,
     decode_change_request,
     decode_configuration,
+    decode_hello,
     encode_hello,
 )
 from copycat.raft.protocol.wire import HEADER_CHANGE, Tag, encode_msgpack, unpack
@@ -107,16 +108,32 @@ class OwnMembership:
         if any(member.id in identity.ids for member in strangers):
             return
         for member in strangers:
-            try:
-                cluster_id = await ask_cluster(self._transport, member.endpoint, ASK_SECONDS)
-            except (CopycatError, OSError):
-                continue
+            cluster_id = (await self._hello_of(member)).cluster_id
             if cluster_id not in (b"", identity.cluster_id):
                 raise ForeignDirectoryError(
                     f"{self._own_id}'s directory belongs to cluster {identity.cluster_name} of "
                     f"{', '.join(identity.ids)}, and {member} to cluster {cluster_id.hex()[:8]}, which is to be "
                     "joined: join with an empty directory"
                 )
+
+    async def require_not_outgrown(self) -> None:
+        """Before the only voter takes a client, ask those that its arguments name and its log does not: they may have
+        joined since its directory was copied. Raises: ForeignDirectoryError.
+        """
+        identity = self._identity
+        if identity.voters == [identity.member]:
+            strangers = [each for each in identity.configured if each.id not in (*identity.ids, *identity.removed)]
+            for hello in await asyncio.gather(*map(self._hello_of, strangers)):
+                identity.check_not_outgrown(hello)
+
+    async def _hello_of(self, member: Member) -> Hello:
+        """Return what this member says of itself to a client; nothing if it does not answer."""
+        try:
+            connection = await self._transport.connect(member.endpoint, HELLO, lambda *_: None, timeout=ASK_SECONDS)
+            connection.close()
+            return decode_hello(connection.peer_hello)
+        except (CopycatError, OSError):
+            return Hello(role="member")
 
     async def get_vote(self) -> None:
         """Ask for the vote that this member is to have, until it has one.
