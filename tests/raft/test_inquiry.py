@@ -17,6 +17,7 @@ from copycat.errors import (
     ConfigurationError,
     ConnectError,
     IndeterminateError,
+    NoLeaderError,
     NotYetSupportedError,
     ProtocolError,
     QueryTimeoutError,
@@ -133,7 +134,7 @@ SILENT, NEVER = None, inf
 
 @asynccontextmanager
 async def servers_that_rise(
-    after: Sequence[float | None], level: int
+    after: Sequence[float | None], level: int, why_not_ready: str | None = None
 ) -> AsyncIterator[tuple[Transport, list[Address]]]:
     """Servers that have a level after so many seconds, and do every act; or are silent."""
     transport, addresses = LocalTransport(), [Address(f"host-{number}", 1) for number in range(len(after))]
@@ -144,7 +145,8 @@ async def servers_that_rise(
             return
         if frames[0][0] == Tag.STATUS:
             levels = {OWN: level if now() - began >= seconds else level - 1}
-            connection.send(HEADER_STATUS.pack(Tag.STATUS_ANSWER, 1) + encode_msgpack({"levels": levels}))
+            status = {"levels": levels, "why_not_ready": why_not_ready}
+            connection.send(HEADER_STATUS.pack(Tag.STATUS_ANSWER, 1) + encode_msgpack(status))
         else:
             connection.send(HEADER_ACCESS.pack(Tag.ACCESS_ANSWER, 1) + encode_msgpack(AccessOutcome(index=7)))
 
@@ -174,6 +176,17 @@ async def test_an_act_is_not_sent_while_no_server_has_its_level(
         with pytest.raises(NotYetSupportedError, match="not every member knows this yet, and nothing happened"):
             await administer(transport, addresses, AccessRequest(act, []), timeout)
         assert now() - began <= min(timeout or 1, 1)
+
+
+@pytest.mark.parametrize("act", SINCE)
+@virtual
+async def test_servers_without_a_leader_are_waited_for_and_not_taken_for_an_earlier_release(act: Act) -> None:
+    async with servers_that_rise([20, NEVER], SINCE[act], "it has not formed") as (transport, addresses):
+        began = now()
+        with pytest.raises(NoLeaderError, match="not done within 5 s: host-0:1: it has not formed; host-1:1: it has"):
+            await administer(transport, addresses, AccessRequest(act, []), 5)
+        assert 4 <= round(now() - began, 3) <= 5
+        assert (await administer(transport, addresses, AccessRequest(act, []), 30)).index == 7
 
 
 @pytest.mark.parametrize("act", SINCE)

@@ -8,6 +8,7 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
+from math import inf
 from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
@@ -177,8 +178,7 @@ async def administer(
     what, loop = str(asked.act), asyncio.get_running_loop()
     began = loop.time()
     if asked.act in SINCE:
-        seconds = ANSWER_SECONDS if timeout is None else min(ANSWER_SECONDS, timeout / 2)  # the act needs time, too
-        await _require_level(transport, addresses, SINCE[asked.act], what, seconds)
+        await _require_level(transport, addresses, SINCE[asked.act], what, timeout)
     return await _make_certain(
         lambda address, seconds: ask_access(transport, address, asked, seconds),
         addresses,
@@ -193,37 +193,53 @@ SINCE: Final = {Act.QUOTA: Level.QUOTAS, Act.QUOTAS: Level.QUOTAS, Act.OPEN_ETCD
 
 
 async def _require_level(
-    transport: Transport, addresses: Sequence[Address], level: Level, what: str, seconds: float
+    transport: Transport, addresses: Sequence[Address], level: Level, what: str, timeout: float | None
 ) -> None:
-    """Raise NotYetSupportedError if servers answer, and none of them has come to this level within `seconds`.
+    """Wait until the cluster is known to have this level, or no server answers.
 
-    Levels only rise, and a follower may lag: one server that has the level proves that all know it.
+    Raises NotYetSupportedError if it has not; NoLeaderError if in time only servers answer that cannot know.
     """
-    is_lacking = False
+    loop = asyncio.get_running_loop()
+    seconds = ANSWER_SECONDS if timeout is None else min(ANSWER_SECONDS, timeout / 2)  # the act needs time, too
+    last_at = inf if timeout is None else loop.time() + timeout - seconds
+    while short := await _short_of(transport, addresses, level, seconds):
+        if None in short.values():
+            raise NotYetSupportedError(
+                f"{what}: not every member knows this yet, and nothing happened: `copycat status` says who holds the "
+                "level of copycat back"
+            )
+        if loop.time() >= last_at:
+            why = "; ".join(f"{address}: {reason}" for address, reason in short.items())
+            raise NoLeaderError(f"{what}: not done within {in_words(timeout or 0)} s: {why}")
+
+
+async def _short_of(
+    transport: Transport, addresses: Sequence[Address], level: Level, seconds: float
+) -> dict[Address, str | None]:
+    """Find the servers that stay below this level for `seconds`, each with why it is not ready, if it is not.
+
+    Levels only rise, and a follower may lag. So there are none as soon as one server has the level.
+    """
+    short: dict[Address, str | None] = {}
 
     async def comes_to_it(address: Address) -> bool:
-        nonlocal is_lacking
         with suppress(CopycatError, OSError):
-            while (await ask_status(transport, address, seconds)).get("levels", {}).get(OWN, level) < level:
-                is_lacking = True
+            while (status := await ask_status(transport, address, seconds)).get("levels", {}).get(OWN, level) < level:
+                short[address] = status.get("why_not_ready")
                 await asyncio.sleep(PAUSE_SECONDS)
             return True
         return False
 
-    has_it = False
     async with asyncio.TaskGroup() as group:
         asked = [group.create_task(comes_to_it(address)) for address in addresses]
         with suppress(TimeoutError):
             for answer in asyncio.as_completed(asked, timeout=seconds):
-                if has_it := await answer:
+                if await answer:
+                    short = {}
                     break
         for task in asked:
             task.cancel()
-    if is_lacking and not has_it:
-        raise NotYetSupportedError(
-            f"{what}: not every member knows this yet, and nothing happened: `copycat status` says who holds the "
-            "level of copycat back"
-        )
+    return short
 
 
 class Answered(Protocol):
