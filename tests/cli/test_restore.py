@@ -104,6 +104,19 @@ async def test_each_member_is_restored_on_its_host(tmp_path: Path, capsys: pytes
     assert "all checksums are right" in capsys.readouterr().out
 
 
+async def test_a_member_that_once_joined_is_restored_with_the_settings_that_it_has(tmp_path: Path) -> None:
+    await backed_up(tmp_path / "backup")
+    members = three()
+    for name in "abc":
+        arguments = ["--id", name, "--members", members, "--data", str(tmp_path / name)]
+        assert main(["restore", str(tmp_path / "backup"), *arguments]) == 0
+
+    for _ in ("first", "later"):
+        replicas = [CopycatReplica(name, members, storage=Storage(tmp_path / name), join=name != "a") for name in "abc"]
+        async with open_all(*replicas):
+            assert await (await replicas[2].get("users", Users)).get("ann") == 41
+
+
 async def test_permissions_are_restored_unless_told_otherwise(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
 ) -> None:
