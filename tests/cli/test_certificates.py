@@ -91,6 +91,13 @@ def test_a_file_names_the_host_of_its_member_also_when_it_is_renewed(directory: 
     assert str(Credentials(directory / "a.pem").contexts.principal) == "member 'a'"
 
 
+def test_a_member_that_replaces_another_keeps_its_host_unless_it_names_one(directory: Path) -> None:
+    assert make("--members", "a=10.0.0.1:5001,b=10.0.0.2:5001,c") == 0
+    assert make("--members", "a.2,b.2=10.0.0.9:5001,c.2,d.2") == 0
+
+    assert [host_in(directory / f"{name}.2.pem") for name in "abcd"] == ["10.0.0.1", "10.0.0.9", "", ""]
+
+
 def test_a_host_is_named_as_other_programs_compare_it_and_one_that_cannot_be_leaves_nothing(directory: Path) -> None:
     assert make("--members", f"a={'ü' * 70}.example:5001") == 1
     assert not directory.exists()

@@ -98,7 +98,7 @@ def make(
 ) -> dict[Path, tuple[Role, str]]:
     """Write a file for each name, and make a CA if there is none; returns whose each file is.
 
-    hosts: of members; one that is renewed keeps the host that its file names.
+    hosts: of members; one that is renewed keeps the host that its file names, and `b.2` that of `b`.
 
     Raises ConfigurationError, before anything is written, for files that are there already, or with `renew` are not;
     for a CA that cannot be used; and when the package `cryptography` is missing.
@@ -124,7 +124,8 @@ def make(
             raise ConfigurationError(f"{file} is there already: leave it out, or give --renew to replace it")
         if renew and not file.exists():
             raise ConfigurationError(f"{file} is not there to be renewed: leave out --renew to make it")
-    places = {name: hosts.get(name) or (host_in(file) if renew else "") for file, (_, name) in files.items()}
+    earlier = {name: file if renew else _replaced_file(role, name, directory) for file, (role, name) in files.items()}
+    places = {name: hosts.get(name) or (host_in(file) if file else "") for name, file in earlier.items()}
     authority = Authority.new(now) if is_new else Authority.read(directory)
     issued = {file: authority.issue(role, name, now, host=places[name]) for file, (role, name) in files.items()}
     if is_new:
@@ -138,10 +139,16 @@ def make(
     return files
 
 
-def _place_of(role: Role, name: str, directory: Path) -> str:
+def _replaced_file(role: Role, name: str, directory: Path) -> Path | None:
+    """The file of the member whose place this one takes, b.pem for b.2; None if there is none."""
     replaced, _, number = name.rpartition(".")
-    if role is Role.MEMBER and number.isdigit() and (directory / f"{replaced}.pem").exists():
-        return f"the new host of member {replaced}: copycat server --id {replaced} --renew --tls {name}.pem ..."
+    file = directory / f"{replaced}.pem"
+    return file if role is Role.MEMBER and number.isdigit() and file.exists() else None
+
+
+def _place_of(role: Role, name: str, directory: Path) -> str:
+    if (file := _replaced_file(role, name, directory)) is not None:
+        return f"the new host of member {file.stem}: copycat server --id {file.stem} --renew --tls {name}.pem ..."
     if role is Role.MEMBER:
         return f"the host of member {name}: copycat server --id {name} --tls {name}.pem ..."
     if name == ADMIN:
