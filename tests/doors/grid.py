@@ -14,7 +14,7 @@ import sys
 import tempfile
 from argparse import ArgumentParser, Namespace
 from collections.abc import AsyncIterator, Iterable
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from http.client import HTTPSConnection
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -28,10 +28,13 @@ from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLock
 from copycat.errors import CopycatError, OverloadedError
 from copycat.io.transport.tcp import TcpTransport
+from copycat.io.transport.tls import ForeignCredentials
 from copycat.raft.server.server import RaftServer
 from copycat.shipped import make_server
 from copycat.testing.processes import free_ports
+from copycat.web.application import MetricsApplication
 from copycat.web.console import Console
+from copycat.web.serving import HttpServer
 from tests import forked
 from tests.certificates import Certificates
 from tests.etcd.caller import text
@@ -51,12 +54,13 @@ answer a user. "done": nothing is refused.
 - **gRPC**, **JSON**: the status that [clients of etcd](../resources/etcd.md) get.
 - **console**: the status of the [page's](../how-to/use-the-console.md) request.
 - **command**: the exit status of [`copycat`](command-line.md).
+- **metrics**: the status at the [port for Prometheus](../how-to/watch-a-cluster.md#let-prometheus-scrape-over-tls).
 
 <!-- .venv/bin/python -m tests.doors.grid writes this page -->
 """
 
-DOORS: Final = ("Python", "gRPC", "JSON", "console", "command")
-ACTS: Final = ("read", "write", "lock", "watch", "delete", "grant", "backup", "status")
+DOORS: Final = ("Python", "gRPC", "JSON", "console", "command", "metrics")
+ACTS: Final = ("read", "write", "lock", "watch", "delete", "grant", "release", "backup", "status", "quota", "scrape")
 SITUATIONS: Final = {
     "given": "A user with all rights",
     "none": "A user without any right",
@@ -96,7 +100,7 @@ Found = dict[tuple[str, str, str], Answer]
 
 
 class Servers:
-    """Three members with certificates, of which `follower` has a port for clients of etcd."""
+    """Three members with certificates, of which `follower` has a port for clients of etcd, and one for metrics."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -122,6 +126,10 @@ class Servers:
                 await self.all["a"].transfer_leadership()
             ends.push_async_callback(port.close)
             await port.open(self.all["a"].judge)
+            tls = ForeignCredentials(Path(files["a"]), insists=False)
+            self.metrics = HttpServer(MetricsApplication(self.all["a"]), "127.0.0.1:0", tls=tls)
+            self.metrics.start()
+            ends.push_async_callback(self.metrics.stop)
             yield
 
     @property
@@ -184,6 +192,8 @@ class User:
 
     async def python(self, act: str) -> Answer | None:
         """A program that uses what it has opened."""
+        if act in ("release", "scrape"):
+            return None
         if act == "watch":
             return DONE if self.heard else Answer("on_gap" if self.missed else "no events")
         try:
@@ -208,6 +218,7 @@ class User:
             "grant": lambda: self.cc.access.grant("x", "x", Right.READ),
             "backup": lambda: self.cc.backup(self.servers.folder / f"{self.name}.backup", timeout=5),
             "status": lambda: self.cc.status(),
+            "quota": lambda: self.cc.access.quotas(),
         }[act]()
 
     async def grpc(self, act: str) -> Answer | None:
@@ -255,7 +266,7 @@ class User:
         """The page in a browser."""
         asked: dict[str, dict[str, Any]] = {
             "read": {"path": "/resource.json", "query": "path=team/map"},
-            "grant": {"path": "/act", "post": {"action": "end session", "of": 999_999}},
+            "release": {"path": "/act", "post": {"action": "end session", "of": 999_999}},
             "status": {"path": "/cluster.json"},
         }
         if act not in asked:
@@ -280,17 +291,32 @@ class User:
             "read": ("get", "team/map", "k"),
             "write": ("put", "team/map", f"by {self.name}", "1"),
             "lock": ("lock", "team/lock", "--timeout", "3", "--", "true"),
-            "delete": ("delete", "team/map", f"very old {self.name}"),
+            "release": ("release", "team/stuck"),
+            "quota": ("quota",),
+            "delete": ("remove", "team/map", f"very old {self.name}"),
             "grant": ("grant", "x", "read", "x"),
             "backup": ("backup", str(self.servers.folder / f"{self.name}.copy")),
             "status": ("status", "--json"),
-        }[act]
+        }.get(act)
+        if words is None:
+            return None
         line = [sys.executable, "-m", "copycat", *words]
         done = await asyncio.to_thread(forked.run, line, env=self._environment, capture_output=True, text=True)
         if done.returncode:
             return Answer(str(done.returncode), done.stderr or done.stdout)
         is_part = act == "status" and "problems" not in json.loads(done.stdout)["members"]["a"]
         return Answer(PARTLY) if is_part else DONE
+
+    async def metrics(self, act: str) -> Answer | None:
+        """Prometheus on another host."""
+        return await asyncio.to_thread(self._scrape) if act == "scrape" else None
+
+    def _scrape(self) -> Answer:
+        link = HTTPSConnection("127.0.0.1", self.servers.metrics.address.port, context=self.tls, timeout=60)
+        with closing(link):
+            link.request("GET", "/metrics")
+            answer = link.getresponse()
+            return DONE if answer.status == 200 else Answer(str(answer.status), answer.read().decode())
 
 
 async def look(folder: Path) -> Found:
@@ -302,6 +328,9 @@ async def look(folder: Path) -> Found:
         )
         users = {situation: User(servers, situation) for situation in SITUATIONS}
         await _prepare(admin, users)
+        hanging = copycat.open(servers.url, tls=servers.certificates.user("admin"), session_timeout=600)
+        await ends.enter_async_context(hanging)
+        await (await hanging.create("team/stuck", DistributedLock)).lock()  # which no release frees in time
         for each in users.values():
             await each.open()
             ends.push_async_callback(each.close)
