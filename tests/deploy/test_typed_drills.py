@@ -206,7 +206,7 @@ async def _(scene: Scene, runbook: Runbook) -> None:
         runbook.follow("end that process first. Its lock is free once its session has timed out")
         holder._client._engine._end("killed")  # type: ignore[attr-defined, union-attr]  # without a farewell
         await waiting
-        runbook.pass_over("If you cannot reach its host")
+        assert "is ended: 'invoices', token" in await scene.type(runbook.command("release"))
 
 
 @drill("A member does not answer")
@@ -256,8 +256,9 @@ async def restore(scene: Scene, backup: str) -> None:
     (line,) = re.findall(r"^copycat (restore monday\.backup .+)$", page, re.MULTILINE)
     for name in scene.members:
         directory = f"restored/{name}"
-        meant = {"monday.backup": backup, "a": name, "restored/a": directory}
+        meant = {"monday.backup": backup, "a": name, "/var/lib/copycat": directory}
         words = [meant.get(word, word) for word in line.split()]
+        assert words[words.index("--data") + 1] == directory, "the page names another directory"
         await scene.type([*words[:-1], scene.addresses])
         scene.own[name] = ["--data", str(scene.home / directory)]
     scene.start()
@@ -276,7 +277,7 @@ async def _(scene: Scene, runbook: Runbook) -> None:
     await scene.type(runbook.command("member remove"))
     await scene.type(runbook.command("certificates"))
     shutil.copy(scene.home / "certificates" / "b.2.pem", scene.home / "b.pem")
-    runbook.follow("Start the server with its old id, an empty directory and `--renew`:")
+    runbook.follow("Start the server with its old settings, an empty directory, `b.2.pem` as its certificate")
     scene.own["b"] = [*scene.own["b"], "--renew"]
     scene.start(["b"])
     assert "b.2" in await scene.type(runbook.command("status --wait"))

@@ -46,6 +46,9 @@ PAGES: Final = {
     # everyone who runs it
     "backup": "how-to/back-up-and-restore",
     "no leader": "how-to/runbooks",
+    "rollback": "how-to/upgrade-a-cluster",
+    "prometheus scrape": "how-to/watch-a-cluster",
+    "stuck lock": "how-to/use-the-console",
     # messages, pasted
     "refused, and certainly not applied": "reference/messages",
     "this would block the event loop": "reference/messages",
