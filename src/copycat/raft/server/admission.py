@@ -484,6 +484,7 @@ class Admission:
         self._doomed.pop(session_id, None)
         self.contacts.ended(session_id)
         self._stamps.pop(session_id, None)
+        self._kept.pop(session_id, None)  # one of this turn, whose stamp is gone
         origin = self._origins.pop(session_id, None)
         _let_go(origin, session_id)
         return origin
