@@ -5,6 +5,7 @@ import atexit
 import os
 import threading
 import time
+import weakref
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor, Future
 from contextlib import suppress
@@ -25,6 +26,12 @@ LAST_SECONDS: Final = 0.5
 
 HURRY_SECONDS = 1.0
 """So long a cancelled task waits for the end of a thread that hurries."""
+
+LOOK_SECONDS: Final = 0.05
+"""So often a thread that has not begun is looked at."""
+
+AWAKE_SECONDS: Final = 2.0
+"""So long a call waits at most whose loop was not woken."""
 
 LOOP_FILES: Final = 8
 """As many as a loop of uvloop's opens when it is made. If one is missing, its library ends the process."""
@@ -90,6 +97,32 @@ class OwnThread(threading.Thread):
         super().__init__(target=work, name=name, daemon=True)
         self.end = end
         self.stands_still = False
+
+    def start(self) -> None:
+        """Start it. Raises RuntimeError when there are no more threads, or no memory for this one's first step.
+
+        Python would wait forever for a thread that ends before that step. Such a thread drops the function that it was
+        to call, and that tells. Only these two private names of `threading` lead there.
+        """
+        started = getattr(self, "_started", None)
+        if not isinstance(started, threading.Event) or not hasattr(self, "_bootstrap"):
+            return super().start()
+        own = vars(self)
+        own["_bootstrap"] = partial(getattr(self, "_bootstrap"))  # noqa: B009  # of which types know nothing
+        function, wait = weakref.ref(own["_bootstrap"]), started.wait
+
+        def wait_while_it_lives() -> None:
+            del own["_bootstrap"]
+            while not wait(LOOK_SECONDS):
+                if function() is None and not started.is_set():
+                    raise RuntimeError("can't start new thread: there is no memory for it")
+
+        vars(started)["wait"] = wait_while_it_lives
+        try:
+            return super().start()
+        finally:
+            own.pop("_bootstrap", None)
+            del vars(started)["wait"]
 
     def stand_still(self) -> None:
         """Stand still in this thread: go no further, and leave everything as it is. Waiting for a lock does not need
@@ -199,12 +232,20 @@ class Context:
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
     """A loop of uvloop's where that is installed, else asyncio's own. Raises OSError when there are no more files."""
-    make_room(LOOP_FILES)
     try:
         import uvloop
     except ImportError:
-        return asyncio.new_event_loop()
+        make_room(LOOP_FILES)
+        return kept_awake(asyncio.new_event_loop())
+    make_room(LOOP_FILES)  # after the import, during which other threads may have opened many
     loop: asyncio.AbstractEventLoop = uvloop.new_event_loop()
+    return loop
+
+
+def kept_awake(loop: asyncio.AbstractEventLoop) -> asyncio.AbstractEventLoop:
+    """Have a loop of asyncio's wake up now and then. Another thread wakes it by a byte, which asyncio drops without a
+    word if the system has no memory for it."""
+    loop.call_later(AWAKE_SECONDS, kept_awake, loop)
     return loop
 
 
