@@ -28,8 +28,7 @@ async def main(worker: str, members: str = MEMBERS) -> None:
             for job in JOBS:
                 if await results.contains_key(job):
                     continue
-                holder = await claims.put_if_absent(job, worker, mode=PersistenceMode.EPHEMERAL)
-                if holder is None:  # it was free: it is ours for as long as our session lives
+                if await claims.insert(job, worker, mode=PersistenceMode.EPHEMERAL):  # ours while our session lives
                     await do(job)
                     await results.put(job, f"done by {worker}")
             await asyncio.sleep(0.1)

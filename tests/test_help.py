@@ -1,11 +1,21 @@
 """What `help` and `--help` show, and the pages that are made from it."""
 
 import inspect
+import re
 from collections.abc import Iterator
+from pathlib import Path
 
+from msgspec import convert
+
+import copycat
 from copycat.cli.main import NAMES, load, make_parsers
+from copycat.coordination import DistributedLock
+from copycat.io import transport
+from copycat.testing import Replicas, connect
 from tests.site import commands, interface, settings
 from tests.wording import decoded
+
+ROOT = Path(__file__).parent.parent
 
 
 def documented() -> Iterator[tuple[str, object]]:
@@ -53,3 +63,61 @@ def test_no_default_is_the_address_of_an_object() -> None:
 
     assert shown["copycat.open"].startswith("(target: str | os.PathLike[str] = ..., *")
     assert {name: text for name, text in shown.items() if " at 0x" in text} == {}
+
+
+def test_the_page_of_promises_calls_provisional_what_the_page_of_names_does() -> None:
+    page = (interface.PAGE.parent / "promises.md").read_text(encoding="utf-8")
+    (row,) = (line for line in page.splitlines() if line.startswith("| **Provisional**"))
+
+    named = set(re.findall(r"`([\w.]+)`", row.partition(";")[0]))
+
+    assert named == {*interface.PROVISIONAL, *interface.BUT["copycat"]}
+
+
+def test_every_method_that_is_kept_says_what_it_is_for() -> None:
+    """So none is public by accident. Else the text of its class names it."""
+    silent = [
+        f"{name}.{member}"
+        for module in interface.MODULES
+        for name, kind in interface.names_in(module)
+        if isinstance(kind, type) and not interface.is_provisional(module, name)
+        for member, each in interface.members_of(kind).items()
+        if (inspect.isfunction(each) or isinstance(each, property)) and not inspect.getdoc(getattr(kind, member))
+        if member not in (kind.__doc__ or "")
+    ]
+
+    assert silent == []
+
+
+def test_old_names_work_are_struck_through_and_are_not_taught() -> None:
+    names = dict(interface.entries("copycat")) | dict(interface.entries("copycat.collections")) | vars(transport)
+    sources = [*ROOT.glob("src/copycat/**/*.py")]
+    marked = {
+        name for path in sources for name in re.findall(r"@deprecated\(.*\)\n\s+def (\w+)", path.read_text("utf-8"))
+    }
+    pages = [*ROOT.glob("docs/how-to/*.md"), *ROOT.glob("docs/resources/*.md"), *ROOT.glob("docs/topics/*.md")]
+    taught = "".join(page.read_text("utf-8") for page in [*pages, ROOT / "README.md"])
+
+    for old in interface.OLD:
+        owner, _, member = old.partition(".")
+        found = getattr(names[owner], member) if member else getattr(transport, owner)
+        assert not inspect.isfunction(found) or member in marked, f"{old} is not @deprecated"
+        assert not re.search(rf"\b{member or owner}\b" + r"\(\)" * (member == "delete"), taught), old
+    assert marked <= {old.partition(".")[2] for old in interface.OLD}
+
+
+async def test_what_is_held_offers_five_names_and_answers_to_former_ones() -> None:
+    lock = await (await connect(Replicas(DistributedLock))).create("lock", DistributedLock)
+
+    async with lock.hold() as held:
+        assert {name for name in dir(held) if name[0] != "_"} == {"check", "in_doubt", "lost", "token", "wait"}
+        for thing in (lock, held):
+            for former in type(thing)._former:
+                getattr(thing, former)
+
+
+async def test_the_status_has_the_fields_that_its_type_names() -> None:
+    async with copycat.open() as cc:
+        status = await cc.status()
+
+    assert convert(status, copycat.ClusterStatus).keys() == status.keys()

@@ -8,10 +8,14 @@ import pytest
 
 from copycat import blocking
 from copycat.atomic import DistributedAtomicValue
+from copycat.collections import DistributedSet
 from copycat.errors import ClosedError, DecodeError, PermissionDeniedError, QueryTimeoutError, UnknownResourceError
 from copycat.resource import event_stream
+from copycat.testing import SimulatedCluster, simulate
 from tests.coordination.support import client, handles, turns
 from tests.resource.harness import Replicas
+
+LAST = 60
 
 
 @pytest.fixture
@@ -134,3 +138,44 @@ def test_threads_have_copies_of_values_and_sets() -> None:
             assert (local.value, "ann" in names, names | {"bob"}) == (3, True, {"ann", "bob"})
         with pytest.raises(ClosedError):
             _ = local.value
+
+
+@pytest.mark.simulation
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 4))])
+def test_copies_only_advance_while_servers_die_and_sessions_are_lost(seed: int) -> None:
+    """One client writes numbers that grow: into a value, and then into a set."""
+    told: list[Any] = []
+
+    async def read(client: Any) -> None:
+        latest = await client.create("latest", DistributedAtomicValue[int])
+        numbers = await client.create("numbers", DistributedSet[int])
+        async with latest.mirror(on_change=told.append) as local, numbers.mirror() as members:
+
+            def is_whole(found: Any) -> bool:
+                assert found == set(range(1, len(found) + 1))
+                return len(found) == LAST
+
+            await members.wait_for(is_whole)
+            await local.wait_for(lambda found: found == LAST, timeout=event_stream.IDLE_SECONDS / 2)
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        chooser, writer = cluster.streams["faults"], await cluster.client("writer", timeout=None)
+        reading = cluster.run_on("reader", read(await cluster.client("reader", session_timeout=1, timeout=None)))
+        latest = await writer.create("latest", DistributedAtomicValue[int])
+        numbers = await writer.create("numbers", DistributedSet[int])
+        await asyncio.sleep(1)
+        for number in range(1, LAST + 1):
+            if number % 20 == 0:
+                cluster.suspend("reader", 3)  # the last time while the last number is written
+            elif number % 10 == 0:
+                victim = chooser.choice("abc")
+                cluster.crash(victim)
+                cluster.later(0.5, cluster.start, victim)
+            await asyncio.gather(latest.set(number), numbers.add(number))
+            await asyncio.sleep(chooser.uniform(0, 0.6))
+        await reading
+
+    simulate(scenario, seed=seed)
+
+    assert told == sorted(set(told))
+    assert (len(told) > 10, told[-1]) == (True, LAST)

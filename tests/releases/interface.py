@@ -72,6 +72,7 @@ DOCUMENTED: dict[str, tuple[str, ...]] = {
     "copycat.blocking.coordination": ("StartDistributedQueue", "StartDistributedTopic"),
     "copycat.raft.protocol.health": ("Health", "Problem"),
     "copycat.raft.client.backup": ("Backup",),
+    "copycat.resource.event_stream": ("ChangeWatch",),
 }
 """What docs/reference/python.md lists, by module; nothing: all that the module offers."""
 

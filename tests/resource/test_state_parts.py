@@ -1,6 +1,7 @@
 """State that is no plain data: what an annotated attribute hands over itself, and what a machine does."""
 
 import sqlite3
+import weakref
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
@@ -22,6 +23,7 @@ class Accounts(StatePart):
 
     def __init__(self) -> None:
         self.db = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
+        weakref.finalize(self, self.db.close)  # or Python 3.13 warns
         self.db.execute("create table account (name text primary key, cents integer)")
 
     def snapshot(self) -> Iterable[Any]:

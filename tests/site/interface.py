@@ -1,22 +1,29 @@
-"""docs/reference/python.md, from the code: every documented name, with the first sentence of its docstring. Resources
-have their methods, too.
+"""docs/reference/python.md, from the code: every documented name, with the first sentence of its docstring. Those
+that all of 1.x keeps have their arguments and members, too.
 
 `make fix` writes the page; a test fails while it is stale.
 """
 
+import dis
 import inspect
 import re
-from collections.abc import Callable, Iterator
+from ast import literal_eval
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import fields, is_dataclass
 from enum import EnumType
+from functools import cache
 from importlib import import_module
+from importlib.util import find_spec
+from itertools import pairwise
 from pathlib import Path
+from pkgutil import resolve_name
 from textwrap import fill
 from typing import Any, Final
 
 from msgspec import Struct
 from msgspec.structs import fields as struct_fields
 
+from copycat import Copycat, CopycatError, blocking
 from copycat.resource import Resource
 
 PAGE: Final = Path(__file__).parents[2] / "docs" / "reference" / "python.md"
@@ -24,16 +31,15 @@ PAGE: Final = Path(__file__).parents[2] / "docs" / "reference" / "python.md"
 HEAD: Final = """\
 # Python
 
-The public API. `help()` says more about each name, and so does the API part of the site that `make docs` builds. A name
-that has a leading underscore, or is not here, may change without notice.
+The public API, which [all of 1.x keeps](promises.md#what-1x-keeps) unless it is marked as provisional. Everything else
+is private. `help()` says more about each name, and so does the API part of the site that `make docs` builds.
 
 In a copy of the repository, `pip install ".[all]"` installs what all of it uses. Single parts are `web` (console,
 health, metrics, etcd's calls), `certificates` (to make them), `fast` (uvloop and httptools for servers) and `cli`
 (colours for the demo).
 
-Methods of resources also take `timeout=`, and most take `guard=` for writes or `consistency=` for reads.
-
-Classes with keyword arguments also have a `builder`: `CopycatClient.builder(members).set(session_timeout=15).build()`.
+An argument with `=` may be left out. Methods of resources also take `timeout=`, and most take `guard=` for writes or
+`consistency=` for reads. Methods ask the cluster; properties, such as `cc.leader`, tell what this process knows.
 
 <!-- make fix writes this page -->
 """
@@ -70,16 +76,70 @@ MODULES: Final[dict[str, tuple[str, ...]]] = {
 }
 """What is documented, and in which order; nothing: all that the module offers."""
 
+RETURNED: Final = {
+    "copycat.collections": ("collections.map.MapView", "collections.set.SetView"),
+    "copycat.atomic": ("atomic.value.ValueView", "atomic.counter.CounterView"),
+    "copycat.coordination": ("coordination.queue.QueueView",),
+    "copycat": ("raft.protocol.health.Problem",),
+    "copycat.resource": ("resource.event_stream.ChangeWatch",),
+}
+"""Classes that calls return, and that programs do not import: by the module in whose section they stand."""
+
+PLUG_INS: Final = {
+    "copycat.celery": "Makes `copycat://` known to Celery: [broker, results and schedule](../how-to/use-celery.md).",
+    "copycat.django": "An app and a session engine for [Django](../how-to/use-django.md).",
+    "copycat.channels": "`Layer`, for [Channels](../how-to/use-channels.md).",
+    "copycat.limits": "Makes `copycat://` known to [limits](../how-to/limit-rates.md).",
+    "copycat.mypy": "A plugin for mypy, for the types of state machines.",
+}
+"""Modules that settings name. Their methods are those that the framework asks for."""
+
+PROVISIONAL: Final = ("copycat.raft", "copycat.io.transport", "copycat.plugins", "copycat.resource", "copycat.testing")
+"""Packages that a minor release may change, as promises.md says."""
+
+BUT: Final = {
+    "copycat": ("Executor",),
+    "copycat.resource": ("command", "query", "ChangeWatch", "Entry", "EventStream", "Guard", "Guards", "Timeout"),
+    "copycat.testing": ("StateMachineHarness", "Event"),
+}
+"""Names that are kept in a provisional package, or provisional in another."""
+
+ONLY: Final = {"Serializer": ("register",), "Storage": ()}
+"""The members that programs use, of classes whose others are for servers."""
+
+OLD: Final = {
+    "DistributedMap.get_or_default": ("get(key, default)", "0.9"),
+    "DistributedCache.put_if_absent": ("insert(key, value)", "0.9"),
+    "Resource.delete": ("cc.delete(path)", "0.9"),
+    "CopycatClient.builder": ("CopycatClient(members, session_timeout=15)", "0.9"),
+    "CopycatReplica.builder": ("CopycatReplica(member, members, storage=…)", "0.9"),
+    "ConsistencyLevel.BOUNDED_LINEARIZABLE": ("LINEARIZABLE_LEASE", "0.9"),
+    "ConsistencyLevel.SEQUENTIAL": ("SERIALIZABLE", "0.9"),
+    "ConnectionStrategy.FIBONACCI_BACKOFF": ("EXPONENTIAL_BACKOFF", "0.9"),
+    "NettyTransport": ("TcpTransport", "0.9"),
+}
+"""Names that keep working: what to write instead, and since which release."""
+
 COMMON: Final = {"timeout", "guard", "consistency"}
 """What methods of all resources take."""
 
 GLUE: Final = "\N{NO-BREAK SPACE}"
 """Stands for a space within code while lines are broken."""
 
-PARTS_MAX: Final = 8
-"""What has more is described by `help` alone."""
+MADE: Final = {
+    *("CopycatClient", "CopycatReplica", "Storage", "Serializer", "Retry", "open_all"),
+    *("Collector", "Console", "Etcd", "EtcdServer", "StateMachineHarness"),
+}
+"""Classes that programs call, but for plain records."""
+
+NOTES: Final = {
+    "copycat.collections": "Each resource has the members of `Resource`, too.",
+    "copycat.blocking": "Each name has the members and arguments of its twin above, without `await`. Resources lack "
+    "the members of `Resource` that are for their authors.",
+}
 
 TYPES: Final = {
+    "Guards": "The type of `guard`: one, or several.",
     "IMPOSSIBLE": "What a model answers for an operation that could not have gone so.",
     "Many": "A result that is sent in parts.",
     "NO_RIGHT": "What an operation needs that everyone may call.",
@@ -114,54 +174,147 @@ def parts_of(thing: Any) -> list[str]:
     return [each.name for each in fields(thing) if each.init and each.name[0] != "_"] if is_dataclass(thing) else []
 
 
-def sentence(name: str, thing: Any) -> str:
+def sentence(module: str, name: str, thing: Any) -> str:
     """The first sentence about it, with the example behind it."""
     if name in TYPES:
         return TYPES[name]
-    text = " ".join((inspect.getdoc(thing) or "").partition("\n\n")[0].split())
+    doc = inspect.getdoc(thing) or ""
+    if not callable(thing):  # a constant, whose text stands below it
+        source = inspect.getsource(import_module(module))
+        doc = "".join(re.findall(rf'^{name}\b.*?\n"""(.*?)"""', source, re.MULTILINE | re.DOTALL)[:1])
+    text = " ".join(doc.partition("\n\n")[0].split())
     found = re.match(r".+?(?:[.;](?= )|[.:]?$)(?: `[^`]+`\.)?", text)
     return re.sub(r"[:;]$", ".", found[0]) if found else ""
 
 
-def calls_of(thing: Any) -> list[str]:
-    """The methods of a resource, with their arguments, but for those that only other parts of Copycat call."""
-    if not (isinstance(thing, type) and issubclass(thing, Resource)) or thing is Resource:
+def members_of(kind: type) -> dict[str, Any]:
+    """What an editor offers on an object of the class, of Copycat's own: by name what the class has, or None for an
+    attribute of the object. Without what a documented base has, and the fields of a record."""
+    found: dict[str, Any] = {}
+    for base in kind.__mro__:
+        if base is not kind and base in (Resource, blocking.Resource, Copycat, CopycatError):
+            return {name: each for name, each in found.items() if name not in members_of(base)}
+        if base.__module__.startswith("copycat."):
+            named = {**dict.fromkeys(attributes_of(base)), **vars(base)}
+            found |= {name: each for name, each in named.items() if name[0] != "_" and name not in found}
+    return found
+
+
+@cache
+def attributes_of(kind: type) -> list[str]:
+    """Those that the methods of a class set, or its body declares."""
+    declared = inspect.get_annotations(kind)
+    methods = [each for each in vars(kind).values() if inspect.isfunction(each)]
+    stores = [each for method in methods for each in pairwise(dis.get_instructions(method)) if is_store(*each)]
+    return [*declared, *(store.argval for _, store in stores)]
+
+
+def is_store(load: dis.Instruction, store: dis.Instruction) -> bool:
+    """Whether they are `self.name = …`. Later Pythons load two variables at once."""
+    loaded = load.argval[-1] if isinstance(load.argval, tuple) and load.argval else load.argval
+    return store.opname == "STORE_ATTR" and loaded == "self"
+
+
+def shown_members(name: str, kind: Any) -> list[str]:
+    """The members of a class as the page has them: methods with their arguments."""
+    if not isinstance(kind, type) or isinstance(kind, EnumType):
         return []
-    bases = [base for base in thing.__mro__[1:] if base.__module__.startswith("copycat.coordination.")]
-    others = {name for base in bases for name in vars(base)}
-    own = {name: each for name, each in vars(thing).items() if inspect.isfunction(each) and name[0] != "_"}
-    return [f"{name}({', '.join(arguments_of(each))})" for name, each in own.items() if name not in others]
-
-
-def arguments_of(function: Callable[..., Any]) -> Iterator[str]:
-    """Its arguments, but for those that all methods have, and `=` behind what may be left out."""
-    _, *named = inspect.signature(function).parameters.values()
-    for each in named:
-        if each.name not in COMMON:
-            yield each.name if each.default is each.empty else f"{each.name}="
-
-
-def section(module: str, known: dict[int, str]) -> str:
-    """The names of a module. known: in which module each thing was before."""
-    lines, again = [], dict[str, list[str]]()
-    for name, thing in entries(module):
-        if (before := known.setdefault(id(thing), module)) != module:
-            again.setdefault(before, []).append(f"`{name}`")
+    shown = []
+    for member, each in members_of(kind).items():
+        if f"{name}.{member}" in OLD or member in parts_of(kind) or member not in ONLY.get(name, [member]):
             continue
-        parts = parts_of(thing)
-        named = ", ".join(f"`{part}`" for part in parts if len(parts) <= PARTS_MAX)
-        calls = ", ".join(f"`{call}`".replace(" ", GLUE) for call in calls_of(thing))
-        behind = f" Methods: {calls}." if calls else ""
-        lines.append(f"- **`{name}`**{f' ({named})' if named else ''}: {sentence(name, thing)}{behind}")
-    lines += [f"- as in `{before}`: {', '.join(names)}" for before, names in again.items()]
+        is_method = inspect.isfunction(each) or isinstance(each, classmethod)
+        shown.append(call_of(member, getattr(kind, member), issubclass(kind, Resource)) if is_method else member)
+    return shown
+
+
+def call_of(name: str, function: Callable[..., Any], is_of_resource: bool = False) -> str:
+    """A call with its arguments, but for those that all methods of resources have; `=` behind what may be left out."""
+    stars = {inspect.Parameter.VAR_POSITIONAL: "*", inspect.Parameter.VAR_KEYWORD: "**"}
+    arguments = [
+        f"{stars.get(each.kind, '')}{each.name}{'' if each.default is each.empty else '='}"
+        for each in inspect.signature(function).parameters.values()
+        if each.name != "self" and not (is_of_resource and each.name in COMMON and not name.startswith("with_"))
+    ]
+    return f"{name}({', '.join(arguments)})"
+
+
+def is_provisional(module: str, name: str) -> bool:
+    return module.startswith(PROVISIONAL) != (name in BUT.get(module, ()))
+
+
+def code(names: Iterable[str]) -> str:
+    return ", ".join(f"`{each}`".replace(" ", GLUE) for each in names)
+
+
+def line_of(module: str, name: str, thing: Any, twin: Any) -> str:
+    """What the page says of a name. twin: the same thing with `await`, if this is without; else None."""
+    if is_provisional(module, name):
+        is_marked = module.startswith(PROVISIONAL)  # as a whole
+        return f"- **`{name}`**{'' if is_marked else ' (provisional)'}: {sentence(module, name, thing)}"
+    parts = [each for each in parts_of(thing) if f"{name}.{each}" not in OLD]
+    members = shown_members(name, thing)
+    is_called = inspect.isfunction(thing) or name in MADE
+    title = call_of(name, thing) if is_called and twin is None else name
+    parts = [] if is_called else parts
+    label = "Members"
+    if twin is not None:
+        label, others = "Besides", [*members_of(twin), *parts_of(twin)] if isinstance(twin, type) else []
+        members = [each for each in members if each.partition("(")[0] not in others]
+    behind = f" {label}: {code(members)}." if members else ""
+    return f"- **`{title}`**{f' ({code(parts)})' if parts else ''}: {sentence(module, name, thing)}{behind}"
+
+
+def names_in(module: str) -> Iterator[tuple[str, Any]]:
+    """Everything that has a line in the section of a module."""
+    yield from entries(module)
+    for path in RETURNED.get(module, ()):
+        yield path.rpartition(".")[2], resolve_name(f"copycat.{path}")
+
+
+def section(module: str, known: dict[int, str], awaited: dict[str, Any]) -> str:
+    """The names of a module. known: in which module each thing was before. awaited: what was there, by name."""
+    lines, again = [], dict[str, list[str]]()
+    for name, thing in names_in(module):
+        if (before := known.setdefault(id(thing), module)) != module:
+            again.setdefault(before, []).append(name)
+            continue
+        lines.append(line_of(module, name, thing, awaited.get(name) if module == "copycat.blocking" else None))
+        awaited.setdefault(name, thing)
+    lines += [f"- as in `{before}`: {code(names)}" for before, names in again.items()]
+    note = NOTES.get(module)
+    if module.startswith(PROVISIONAL):
+        note = f"Provisional, but for {code(BUT[module])}." if module in BUT else "Provisional."
     text = "\n".join(fill(line, 120, subsequent_indent="  ", break_on_hyphens=False) for line in lines)
-    return text.replace(GLUE, " ")
+    return (f"{fill(note, 120)}\n\n" if note else "") + text.replace(GLUE, " ")
+
+
+def offered_by(module: str) -> list[str]:
+    """The `__all__` of a plug-in, which is not imported: its framework may want settings."""
+    text = Path(find_spec(module).origin).read_text("utf-8")  # type: ignore[union-attr, arg-type]  # it is there
+    found = re.search(r"^__all__ = (\[.*?\])", text, re.MULTILINE | re.DOTALL)
+    return literal_eval(found[1]) if found else []
+
+
+def plug_ins() -> str:
+    lines = [
+        f"- **`{module}`**: {text}{f' Classes: {code(names)}.' if (names := offered_by(module)) else ''}"
+        for module, text in PLUG_INS.items()
+    ]
+    return "\n".join(fill(line, 120, subsequent_indent="  ", break_on_hyphens=False) for line in lines)
+
+
+def old_names() -> str:
+    rows = [f"| `{name}` | `{twin}` | {release} |" for name, (twin, release) in OLD.items()]
+    return "\n".join(["They keep working in all of 1.x.\n", "| Old name | Write | Since |", "|---|---|---|", *rows])
 
 
 def page() -> str:
     """The page as it should be."""
-    known = dict[int, str]()
-    return "\n".join([HEAD, *(f"## {module}\n\n{section(module, known)}\n" for module in MODULES)])
+    known, awaited = dict[int, str](), dict[str, Any]()
+    sections = {module: section(module, known, awaited) for module in MODULES}
+    sections |= {"Plug-ins": plug_ins(), "Old names": old_names()}
+    return "\n".join([HEAD, *(f"## {title}\n\n{text}\n" for title, text in sections.items())])
 
 
 if __name__ == "__main__":

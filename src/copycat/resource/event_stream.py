@@ -78,6 +78,7 @@ machines use smaller ones."""
 _TOPIC: Final = 0
 
 
+@formerly("name", "owner", "type_in")
 class EventStream(StatePart, Generic[T]):
     """The events of one kind that a state machine publishes: `turned = EventStream[Flag]()` in the body of the class.
 
@@ -89,16 +90,16 @@ class EventStream(StatePart, Generic[T]):
     its own calls `snapshot`, `restore` and `leave`, as for any StatePart.
     """
 
-    name = ""
+    _name = ""
     """The name in the class."""
 
-    owner: type[Any] = object
+    _owner: type[Any] = object
     """The class whose body they stand in."""
 
     def __set_name__(self, owner: type[Any], name: str) -> None:
         if not issubclass(owner, StateMachine):
             return  # a Resource class, which has those of its machine
-        self.name, self.owner = name, owner
+        self._name, self._owner = name, owner
         for operation, method in _operations(name).items():
             setattr(owner, operation, method)
             method.__set_name__(owner, operation)
@@ -121,12 +122,12 @@ class EventStream(StatePart, Generic[T]):
         return _FollowedStream(self, handle)
 
     def __repr__(self) -> str:
-        return f"{self.owner.__name__}.{self.name}"
+        return f"{self._owner.__name__}.{self._name}"
 
-    def type_in(self, machine: type[Any]) -> Any:
+    def _type_in(self, machine: type[Any]) -> Any:
         """Return the type of the events, as this class fills in type variables."""
         (kind,) = get_args(getattr(self, "__orig_class__", None)) or (Any,)
-        return resolved(kind, type_arguments(machine).get(self.owner, {}))
+        return resolved(kind, type_arguments(machine).get(self._owner, {}))
 
     def publish(self, event: T) -> None:
         """Publish an event, while a command is applied or a timer fires. Those who watch get it once, and in this
@@ -134,7 +135,7 @@ class EventStream(StatePart, Generic[T]):
 
         Raises SerializationError for what is not of the type, TooLargeError beyond 1 MiB.
         """
-        raise UsageError(f"{self} are published by the state machine, as self.{self.name}.publish(...) in a command")
+        raise UsageError(f"{self} are published by the state machine, as self.{self._name}.publish(...) in a command")
 
     def watch(self, *, after: int | None = None) -> "ChangeWatch[T]":
         """Every event, once and in order: `async for events in handle.turned.watch():`, those of one log index
@@ -148,7 +149,7 @@ class EventStream(StatePart, Generic[T]):
         Raises WatchGapError if some that were to come are gone; NotYetSupportedError while a member runs a class
         without these events.
         """
-        raise UsageError(f"{self} are watched by programs, on what create() returned: handle.{self.name}.watch()")
+        raise UsageError(f"{self} are watched by programs, on what create() returned: handle.{self._name}.watch()")
 
 
 class _Place(Derived):
@@ -156,8 +157,8 @@ class _Place(Derived):
 
     def __init__(self, events: EventStream[Any], machine: Any) -> None:
         self.machine = machine
-        self.kind = events.type_in(type(machine))
-        self.command: int = getattr(type(machine), _watch_name(events.name)).operation_id
+        self.kind = events._type_in(type(machine))
+        self.command: int = getattr(type(machine), _watch_name(events._name)).operation_id
 
 
 class _MachineStream(EventStream[T]):
@@ -165,13 +166,13 @@ class _MachineStream(EventStream[T]):
     has is in its snapshots, and earlier releases of the class know no such thing."""
 
     def __init__(self, events: EventStream[T], machine: StateMachine) -> None:
-        self.name, self.owner = events.name, events.owner
+        self._name, self._owner = events._name, events._owner
         self._place = _Place(events, machine)
         self.history = ChangeHistory(0)
         self.audience = Audience(may_miss=True)
 
     def _keep(self) -> None:
-        setattr(self._place.machine, self.name, self)
+        setattr(self._place.machine, self._name, self)
 
     def publish(self, event: T) -> None:
         place = self._place
@@ -224,10 +225,10 @@ class _FollowedStream(EventStream[T]):
     """The events of one resource, for a program that has a handle on it."""
 
     def __init__(self, events: EventStream[T], handle: Resource) -> None:
-        self.name, self.owner = events.name, events.owner
+        self._name, self._owner = events._name, events._owner
         self._handle = handle
         self._machine = handle.machine_class()
-        self._kind = events.type_in(self._machine)
+        self._kind = events._type_in(self._machine)
 
     def watch(self, *, after: int | None = None) -> "ChangeWatch[T]":
         self._handle.check_open()
@@ -236,23 +237,23 @@ class _FollowedStream(EventStream[T]):
 
     def _news(self) -> Subscription[int]:
         """The subscription that this handle has, or a new one."""
-        command = getattr(self._machine, _watch_name(self.name)).operation_id
+        command = getattr(self._machine, _watch_name(self._name)).operation_id
         handler = self._handle._events.get(NEWS + command)
         if isinstance(handler, _News):
             return handler.subscription
         own = self._handle._once_more()  # which stays open when the caller's closes, until the first does
         subscription = own.subscription(
-            f"watch {self.name}",
-            lambda: own.submit(getattr(self._machine, _watch_name(self.name))()),
-            lambda: own.submit(getattr(self._machine, _unwatch_name(self.name))(), timeout=None),
+            f"watch {self._name}",
+            lambda: own.submit(getattr(self._machine, _watch_name(self._name))()),
+            lambda: own.submit(getattr(self._machine, _unwatch_name(self._name))(), timeout=None),
         )
         own.on_event(NEWS + command, _News(subscription), keeps_handle=False)
         return subscription
 
     def _ask(self, after: int, level: ConsistencyLevel, timeout: Timeout) -> Future[Any]:
-        question = getattr(self._machine, _ask_name(self.name))(after)
+        question = getattr(self._machine, _ask_name(self._name))(after)
         data = self._handle._typed.encode(question)
-        what = f"watch {self.name}"
+        what = f"watch {self._name}"
         return self._handle.query(question.operation_id, data, consistency=level, timeout=timeout, what=what)
 
     def _read(self, change: Change) -> T:

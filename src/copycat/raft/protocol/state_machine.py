@@ -32,7 +32,8 @@ class Session(Protocol):
     def id(self) -> int: ...
 
     @property
-    def is_open(self) -> bool: ...
+    def is_open(self) -> bool:
+        """Whether it has not ended yet."""
 
     @property
     def user(self) -> str: ...
