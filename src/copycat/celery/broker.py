@@ -251,7 +251,7 @@ class CopycatChannel(virtual.Channel):
     def _store(self, path: str, message: Message, **options: Any) -> None:
         """Put a message into a queue: as it is, or with its body in parts."""
         with suppress(TooLargeError):
-            self._with_queue(path, lambda found: self._loop.wait(found.put, message, **options))
+            self._with_queue(path, lambda found: self._loop.call(found.put, message, **options))
             return
         rest = {**message, "body": None}
 
@@ -297,7 +297,7 @@ class CopycatChannel(virtual.Channel):
         if (box := self._exchanges.boxes.get(queue)) is not None:
             return len(box)
         paths = self._paths(queue) if queue in self.connection.priorities else self._found_paths(queue)
-        return sum(self._with_queue(path, lambda found: self._loop.wait(found.size)) for path in paths)
+        return sum(self._with_queue(path, lambda found: self._loop.call(found.size)) for path in paths)
 
     def _purge(self, queue: str) -> int:
         if (box := self._exchanges.boxes.get(queue)) is not None:

@@ -82,7 +82,7 @@ class Backend(KeyValueStoreBackend):
     def mget(self, keys: Iterable[str]) -> list[Any]:
         """Return the values stored for several keys."""
         wanted = list(keys)
-        found = self._place.loop.wait(get_all, self._place.handle(RESULTS, ResultMap), wanted)
+        found = self._place.loop.call(get_all, self._place.handle(RESULTS, ResultMap), wanted)
         return [self._whole(key, found.get(key)) for key in wanted]
 
     def set(self, key: str, value: Any) -> None:

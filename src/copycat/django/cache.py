@@ -56,6 +56,7 @@ _log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 Stored = int | bytes
+Entries = DistributedCache[str, Stored]
 
 PATH: Final = "django/cache"
 NONE: Final[Any] = None
@@ -98,7 +99,7 @@ class Cache(BaseCache):
             self._location.once(_limit, self._path, self._limit)
         if self._has_copy:
             return self._location.once(LiveCopy, self._path)
-        return self._location.handle(self._path, DistributedCache[str, Stored])
+        return self._location.handle(self._path, Entries)
 
     def _look(self, keys: list[str]) -> dict[str, Stored] | None:
         """The values that this process has at hand; None: ask for them."""
@@ -110,7 +111,7 @@ class Cache(BaseCache):
 
     def _found(self, key: str) -> Stored | None:
         found = self._look([key])
-        value = self._wait(NONE, self._get, key) if found is None else found.get(key)
+        value = self._wait(NONE, self._get, key, is_plain=True) if found is None else found.get(key)
         return self._wait(NONE, self._joined, key, value) if _name_in(value) else value
 
     async def _afound(self, key: str) -> Stored | None:
@@ -118,13 +119,18 @@ class Cache(BaseCache):
         value = await self._reach(NONE, self._get, key) if found is None else found.get(key)
         return await self._reach(NONE, self._joined, key, value) if _name_in(value) else value
 
-    def _wait(self, missed: T, operation: Callable[..., Awaitable[Any]], *arguments: Any) -> T:
+    def _wait(self, missed: T, operation: Callable[..., Awaitable[Any]], *arguments: Any, is_plain: bool = False) -> T:
         """Return what comes of an operation; or `missed`, in trouble."""
         try:
-            result: T = self._location.loop.wait(operation, self._entries(), *arguments)
+            result: T = self._way(is_plain)(operation, self._entries(), *arguments)
         except self._forgiven as error:
             return self._miss(missed, error)
         return result
+
+    def _way(self, is_plain: bool) -> Callable[..., Any]:
+        """Choose how to wait for an operation. is_plain: it makes one call at a time, as this thread can by itself."""
+        loop = self._location.loop
+        return loop.call if is_plain and not self._has_copy else loop.wait
 
     async def _reach(self, missed: T, operation: Callable[..., Awaitable[Any]], *arguments: Any) -> T:
         try:
@@ -280,7 +286,8 @@ class Cache(BaseCache):
     # -- Django's names for them, for those who wait, and for those who await ------------------------------------------
 
     def add(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
-        return self._wait(False, self._add, self._key(key, version), stored(value), self._lifetime(timeout))
+        name, data = self._key(key, version), stored(value)
+        return self._wait(False, self._add, name, data, self._lifetime(timeout), is_plain=not self._is_large(data))
 
     async def aadd(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         return await self._reach(False, self._add, self._key(key, version), stored(value), self._lifetime(timeout))
@@ -292,9 +299,9 @@ class Cache(BaseCache):
         return _loaded(await self._afound(self._key(key, version)), default)
 
     def set(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> None:
-        name = self._key(key, version)
+        name, data, lifetime = self._key(key, version), stored(value), self._lifetime(timeout)
         try:
-            self._location.loop.wait(self._set, self._entries(), name, stored(value), self._lifetime(timeout))
+            self._way(lifetime != 0 and not self._is_large(data))(self._set, self._entries(), name, data, lifetime)
         except self._unkept as error:
             self._wait(None, self._delete_many, self._left_out([name], error))
 
@@ -308,7 +315,7 @@ class Cache(BaseCache):
         return bool(await self._reach(False, self._touch, self._key(key, version), self._lifetime(timeout)))
 
     def incr(self, key: Any, delta: int = 1, version: int | None = None) -> int:
-        return _counted(key, self._wait(None, self._incr, self._key(key, version), delta))
+        return _counted(key, self._wait(None, self._incr, self._key(key, version), delta, is_plain=True))
 
     async def aincr(self, key: Any, delta: int = 1, version: int | None = None) -> int:
         return _counted(key, await self._reach(None, self._incr, self._key(key, version), delta))
@@ -329,7 +336,7 @@ class Cache(BaseCache):
         names = {self._key(key, version): key for key in keys}
         found: Any = self._look(list(names))
         if found is None:
-            found = self._wait({}, get_all, list(names))
+            found = self._wait({}, get_all, list(names), is_plain=True)
         return _named(names, self._wait({}, self._join, found) if any(map(_name_in, found.values())) else found)
 
     async def aget_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
@@ -392,7 +399,7 @@ class Cache(BaseCache):
 
     def ttl(self, key: Any, version: int | None = None) -> int | None:
         """The seconds until an entry expires; 0 if there is none; None if it never does."""
-        seconds: float | None = self._wait(0, self._ttl, self._key(key, version))
+        seconds: float | None = self._wait(0, self._ttl, self._key(key, version), is_plain=True)
         return None if seconds is None else round(seconds)
 
     def expire(self, key: Any, timeout: Any, version: int | None = None) -> bool:
@@ -413,11 +420,11 @@ def _limit(location: Location, path: str, limit: int) -> bool:
     """Have a cache keep to its limit: once a process, because Django makes a cache for each thread. Without room on the
     disk, it has that limit later."""
 
-    async def keep(entries: DistributedCache[str, Stored]) -> None:
+    async def keep(entries: Entries) -> None:
         if (await entries.figures()).limit_bytes != limit:
             await entries.set_limit(limit)
 
-    entries = location.handle(path, DistributedCache[str, Stored])
+    entries = location.handle(path, Entries)
     with suppress(CommandTimeoutError):
         location.loop.start(keep, entries.with_timeout(None)).get(entries.default_timeout)
     return True
@@ -626,9 +633,9 @@ class LiveCopy:
     @property
     def _entries(self) -> Any:
         """The handle as it is to be used now."""
-        return self._location.handle(self._path, DistributedCache[str, Stored])
+        return self._location.handle(self._path, Entries)
 
-    async def _follow(self, entries: DistributedCache[str, Stored]) -> None:
+    async def _follow(self, entries: Entries) -> None:
         """Begin the copy, as soon as every member runs a release that allows for one."""
         pauses = Backoff(60.0)  # a member may be too old for a copy, and is being upgraded
         while True:

@@ -16,6 +16,8 @@ _log = logging.getLogger(__name__)
 
 PATH: Final = "django/sessions"
 
+Sessions = DistributedMap[str, Stored]
+
 
 class SessionStore(CachedSessionStore):
     """The session store for `SESSION_ENGINE = "copycat.django"`. A session goes when it expires, by itself."""
@@ -76,7 +78,7 @@ class SessionCache(Cache):
         return key
 
     def _entries(self) -> Any:
-        return self._location.handle(PATH, DistributedMap[str, Stored])
+        return self._location.handle(PATH, Sessions)
 
     async def _add(self, entries: Any, key: str, value: Stored, lifetime: float | None) -> bool:
         if lifetime == 0:  # it is over already
