@@ -100,6 +100,12 @@ async def put_twice(users: DistributedMap[str, int], number: int) -> None:
     await users.put(str(number), 1)
 
 
+async def set_aside(jobs: DistributedQueue[int], number: int) -> None:
+    await jobs.put(number)
+    async with jobs.take(attempts=1) as job:
+        await jobs.put_back(job, counts=True)
+
+
 async def listen_as_a_coroutine(cc: Copycat, trip: Trip) -> None:
     news = await cc.create("news", DistributedTopic[int])
     await news.on_message(trip.wait)
@@ -109,13 +115,16 @@ async def listen_as_a_coroutine(cc: Copycat, trip: Trip) -> None:
     assert len(trip.calls) == 2
 
 
-async def follow_a_mirror(cc: Copycat, trip: Trip) -> None:
-    users = await cc.create("users", DistributedMap[str, int])
-    async with users.mirror(on_change=trip) as local:
-        for number in (1, 2):
-            await users.put("ann", number)
-            await local.reached()
-        assert (local["ann"], len(trip.calls)) == (2, 2)
+def mirror(kind: Any, change: Callable[[Any, int], Awaitable[object]], read: Callable[[Any], int]) -> Place:
+    async def follow(cc: Copycat, trip: Trip) -> None:
+        shared = await cc.create("shared", kind)
+        async with shared.mirror(on_change=trip) as local:
+            for number in (1, 2):
+                await change(shared, number)
+                await local.reached()
+            assert (read(local), len(trip.calls)) == (2, 2)
+
+    return follow
 
 
 async def hear_of_a_gap(cc: Copycat, trip: Trip) -> None:
@@ -189,7 +198,10 @@ CALLBACKS: dict[str, Place] = {
     "on_gap": hear_of_a_gap,
     "value.on_change": listener(DistributedAtomicValue[int], "on_change", lambda value, n: value.set(n)),
     "counter.on_change": listener(DistributedCounter, "on_change", lambda counter, n: counter.add(n)),
-    "map.mirror": follow_a_mirror,
+    "map.mirror": mirror(DistributedMap[str, int], lambda users, n: users.put("ann", n), lambda local: local["ann"]),
+    "set.mirror": mirror(DistributedSet[int], lambda tags, n: tags.add(n), len),
+    "value.mirror": mirror(DistributedAtomicValue[int], lambda value, n: value.set(n), lambda local: local.value),
+    "queue.on_dead": listener(DistributedQueue[int], "on_dead", set_aside),
     "on_state_change": hear_of_states,
     "queue.run": run_jobs,
     "election.keep": keep_a_leader,

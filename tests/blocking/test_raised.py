@@ -58,6 +58,12 @@ def listen(kind: Any, name: str, change: Callable[[Any, int], object]) -> Place:
     return hear_twice
 
 
+def set_aside(jobs: DistributedQueue[int], number: int) -> None:
+    jobs.put(number)
+    with jobs.take(attempts=1) as job:
+        jobs.put_back(job, counts=True)
+
+
 def follow_a_mirror(cc: blocking.Copycat, trip: Trip) -> None:
     users = cc.create("users", DistributedMap[str, int])
     with users.mirror(on_change=trip) as local:
@@ -116,6 +122,7 @@ CALLBACKS: dict[str, Place] = {
     "topic.on_message": listen(DistributedTopic[int], "on_message", lambda news, n: news.publish(n)),
     "value.on_change": listen(DistributedAtomicValue[int], "on_change", lambda value, n: value.set(n)),
     "map.mirror": follow_a_mirror,
+    "queue.on_dead": listen(DistributedQueue[int], "on_dead", set_aside),
     "queue.run": run_jobs,
     "election.keep": keep_a_leader,
     "election.on_election": elect,

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import copycat
-from copycat import Copycat, Transaction, errors
+from copycat import Copycat, Transaction, blocking, errors
 from copycat.collections import DistributedMap
 from copycat.coordination import DeadItem, DistributedQueue, HeldItem, Retry
 from copycat.errors import (
@@ -347,6 +347,19 @@ async def test_until_every_member_has_all_this_it_is_refused_and_one_item_is_don
         await office.ship(jobs[:1])
 
     assert (await office.shipped.size(), await orders.size()) == (1, 1)
+
+
+def test_threads_have_all_this_too() -> None:
+    with blocking.open(name="packer") as cc:
+        orders = cc.create("orders", blocking.DistributedQueue[int])
+        orders.put_all([1, 2, 3])
+        with orders.take_many(2) as jobs:
+            assert [(each.item, each.worker) for each in orders.taken()] == [(1, "packer"), (2, "packer")]
+            assert ([each.item for each in orders.waiting()], orders.peek()) == ([3], 3)
+            cc.transaction(lambda t: t.use(orders).done(jobs))
+            assert orders.taken() == []
+        assert orders.get(block=False) == 3
+        orders.join()
 
 
 # -- whose fault it is -------------------------------------------------------------------------------------------------
