@@ -330,10 +330,8 @@ class Serializer:
         try:
             read = self.decode_value(stored, type)
             data = self.stored_encoder(type)(value)
-        except SerializationError as error:
-            if not isinstance(error.__cause__, msgspec.ValidationError | DecodeError | None):
-                raise  # that of a signal handler, say
-            return value  # it was of another type; or the encoder of the handle will say what is wrong
+        except SerializationError:  # it was of another type; or the encoder of the handle will say what is wrong
+            return value
         kept = self._typed.keep_unknown(value, data, read, stored)
         return value if kept == data else cast("T", ReadyBytes(kept))
 

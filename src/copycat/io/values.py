@@ -54,6 +54,7 @@ from copycat.io.msgpack import (
     extension_of,
     is_deeper,
     is_flat,
+    is_of_signal_handler,
     map_header,
 )
 from copycat.io.registry import (
@@ -456,6 +457,8 @@ class ValueEncoding:
         except DecodeError:
             raise
         except Exception as error:  # registered types run code of their own, which may raise anything on bad bytes
+            if is_of_signal_handler(error):
+                raise
             raise DecodeError(f"{len(data)} bytes are not a value: {error}") from error
 
     def decode_in_steps(self, data: bytes, kind: Any, count: int) -> Any:
@@ -488,16 +491,17 @@ class ValueEncoding:
             if isinstance(kind, type) and isinstance(value, kind) and not isinstance(value, int):
                 return value
             return msgspec.convert(value, kind, builtin_types=_BUILT_IN_TYPES, dec_hook=_as_instance)
-        except msgspec.ValidationError as error:
+        except Exception as error:
+            if not isinstance(error, msgspec.ValidationError) and is_of_signal_handler(error):  # which is slow
+                raise
             # msgspec makes Enums from values but does not take members, so it gets those.
             try:
                 lowered = _lowered(value)
                 return msgspec.convert(lowered, kind, builtin_types=_BUILT_IN_TYPES, dec_hook=_as_instance)
-            except Exception as again:  # which may be that of a signal handler, and must not get lost
-                cause = error if isinstance(again, msgspec.ValidationError) else again
-                raise DecodeError(f"the value is not {type_name(kind)}: {error}") from cause
-        except Exception as error:
-            raise DecodeError(f"the value is not {type_name(kind)}: {error}") from error
+            except Exception as again:
+                if is_of_signal_handler(again):
+                    raise
+                raise DecodeError(f"the value is not {type_name(kind)}: {error}") from error
 
     def _extension(self, code: int, data: memoryview) -> Any:
         if code == TUPLE:
