@@ -365,6 +365,18 @@ def test_keep_alives_of_a_turn_become_one_item_with_one_outcome_a_session() -> N
     assert [session for session, _, _ in KEEP_ALIVE.iter_unpack(blob)] == [5, 9]
 
 
+def test_a_keep_alive_is_left_out_whose_session_ends_in_the_same_turn() -> None:
+    stage = Stage()
+    stage.sessions.add(ServerSession(9, b"m" * 16, SECRET, 5000))
+    stage.admission.keep_alive(stage.wire, keep_alive(5, 9))
+    stage.admission.ended(9)
+
+    (proposed,) = stage.admission.take()
+
+    ((*_, blob),) = iterate_items(proposed.body)
+    assert [session for session, _, _ in KEEP_ALIVE.iter_unpack(blob)] == [5]
+
+
 def test_a_keep_alive_of_another_length_than_it_says_is_not_readable() -> None:
     stage = Stage()
     for frame in (keep_alive(5)[:-1], HEADER_KEEP_ALIVE.pack(Tag.KEEP_ALIVE, 3), b"\x13"):
