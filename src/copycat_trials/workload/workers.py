@@ -2,11 +2,12 @@
 
 Each item is put by an id, and once more where that is not known to have succeeded. It is done in a transaction that
 counts it. So in the end every item was counted once, or is still there, whichever worker was lost. Errors that are no
-item's fault set none aside.
+item's fault set none aside. Some workers do several items in one transaction, and all listen for what is set aside.
 """
 
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator
+from contextlib import suppress
 from functools import partial
 from random import Random
 from typing import Any, Final
@@ -25,7 +26,7 @@ CONCLUDE_SECONDS: Final = 60.0  # the longest session has ended by then
 RETRY: Final = Retry(attempts=3, pause=0.1, pause_max=1, blameless=(ConnectionError, CopycatError))
 OUTAGE_EVERY, OUTAGE_SECONDS = 10.0, 3.0  # of what the workers use, which is nothing of the cluster
 BAD: Final = "bad"  # begins items that no worker can do
-PUT, COUNTED, LEFT = "put", "counted", "left"
+PUT, COUNTED, LEFT, HEARD = "put", "counted", "left", "heard"
 
 
 class WorkersWork(Work):
@@ -51,22 +52,43 @@ class WorkersWork(Work):
             queue, delay = chooser.choice(queues), chooser.choice((0, 0, 1.5))
             await self._put_once(partial(queue.put, item, delay=delay), item, is_unsure=chooser.random() < 0.3)
 
+        async def count(t: Transaction, jobs: list[HeldItem[str]]) -> None:
+            seen = t.use(counts)
+            for job in jobs:
+                seen.put(job.item, (await seen.get(job.item) or 0) + 1)
+                t.use(queues[job.path == USUAL]).done(job)
+
         async def do(job: HeldItem[str]) -> None:
             await asyncio.sleep(chooser.choice((0, 0.1, 1.0)))
             if job.item.startswith(BAD):
                 raise ValueError(job.item)
             if self.ground.now % OUTAGE_EVERY < OUTAGE_SECONDS:
                 raise ConnectionError("the mail server is down")
+            await client.transaction(partial(count, jobs=[job]), timeout=CALL_SECONDS)
 
-            async def count(t: Transaction) -> None:
-                seen = t.use(counts)
-                seen.put(job.item, (await seen.get(job.item) or 0) + 1)
-                t.use(queues[job.path == USUAL]).done(job)
+        async def do_batches() -> None:
+            while not self.site.is_over:
+                await asyncio.sleep(2)  # for several to come together
+                queue = chooser.choice(queues)
+                with suppress(CopycatError):
+                    async with queue.take_many(4, timeout=0, retry=RETRY) as jobs:
+                        for job in [job for job in jobs if job.item.startswith(BAD)]:
+                            await queue.put_back(job, delay=0.1, counts=True)
+                        good = [job for job in jobs if not job.item.startswith(BAD)]
+                        await client.transaction(partial(count, jobs=good), timeout=CALL_SECONDS)
+                        if chooser.random() < 0.3:
+                            raise CopycatError("after the transaction, which has had them done")
 
-            await client.transaction(count, timeout=CALL_SECONDS)
+        def work() -> Coroutine[Any, Any, None]:
+            return (
+                do_batches() if chooser.random() < 0.4 else queues[0].run(do, then=queues[1:], at_once=2, retry=RETRY)
+            )
 
+        for queue in queues:
+            with suppress(CopycatError):
+                await queue.on_dead(lambda dead: self.note(HEARD, dead.item), on_gap=lambda: None)
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._employ(lambda: queues[0].run(do, then=queues[1:], at_once=2, retry=RETRY), chooser))
+            tasks.create_task(self._employ(work, chooser))
             await self.repeat(chooser, lambda _: act())
 
     async def _put_once(self, put: partial[asyncio.Future[bool]], item: str, *, is_unsure: bool) -> None:
@@ -137,6 +159,8 @@ class WorkersWork(Work):
             counts: dict[str, int] = dict(event.value)
             missing = sorted(put - counts.keys() - left)
             breaches += (f"25: {item} was put, and is neither done nor in a queue" for item in missing)
+            heard = {each.value for each in notes(history, cls.path, HEARD)}
+            breaches += (f"25: {item} was said to be set aside, and is not there" for item in sorted(heard - left))
             for item, count in counts.items():
                 if count > 1 or item in left:
                     where = "is in the queue" if item in left else "is gone"
