@@ -38,7 +38,6 @@ from copycat.raft.protocol.members import (
     Hello,
     Member,
     decode_change_outcome,
-    decode_hello,
     encode_hello,
 )
 from copycat.raft.protocol.rights import Act
@@ -101,13 +100,6 @@ async def ask_access(transport: Transport, address: Address, asked: AccessReques
     """
     question = HEADER_ACCESS.pack(Tag.ACCESS, REQUEST) + encode_msgpack(asked)
     return decode_access_outcome(await _ask(transport, address, question, Tag.ACCESS_ANSWER, timeout))
-
-
-async def ask_cluster(transport: Transport, address: Address, timeout: float) -> bytes:
-    """The id of the cluster that the server at `address` belongs to, b"" for none yet. Raises: as `ask_status`."""
-    connection = await transport.connect(address, HELLO, lambda _connection, _frames: None, timeout=timeout)
-    connection.close()
-    return decode_hello(connection.peer_hello).cluster_id
 
 
 async def _ask(transport: Transport, address: Address, question: bytes, tag: Tag, timeout: float) -> bytes:
