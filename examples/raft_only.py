@@ -46,7 +46,8 @@ async def main(directory: Path, members: str = MEMBERS) -> None:
         leader = next(server for server in servers if server.member.id == client.leader)
         await leader.close()
         await client.submit(Append("three"))  # the two others continue
-        print(await client.submit(Lines()))
+        lines = await client.submit(Lines())
+        print(lines)
 
 
 if __name__ == "__main__":

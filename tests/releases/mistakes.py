@@ -92,6 +92,13 @@ GUESSES: Final = {
     "await users.keys()": WORKS,
     "await users.watch().close()": WORKS,
     "await lock.hold()": "async with",
+    "with users.mirror(): pass": "write async with handle.mirror() as local",
+    "for changes in users.watch(): pass": "write async for",
+    "list(users.keys())": "await it for a list",
+    "await cc.delete(users)": "write 'users', or handle.path",
+    "await cc.paths(None)": '"" for all',
+    'await cc.create("users", dict)': "cc.create(path, DistributedMap)",
+    'await users.get("a", consistency="strong")': "write copycat.ConsistencyLevel.LINEARIZABLE",
 }
 """Likewise."""
 

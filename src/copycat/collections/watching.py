@@ -16,6 +16,7 @@ from copycat.errors import ConfigurationError, CopycatError
 from copycat.raft.protocol.operations import ConsistencyLevel
 from copycat.resource import HandoverFuture, OnEnd, OnGap, Resource, Subscription, Timeout
 from copycat.resource.event_stream import Feed
+from copycat.util.first_guesses import explain
 from copycat.util.listeners import Listener
 
 K = TypeVar("K")
@@ -126,6 +127,9 @@ class Listing(AsyncIterator[T]):
     async def aclose(self) -> None:
         """Read no more, as with an asynchronous generator."""
         await self._items.aclose()
+
+
+explain(Listing, {"for": "async for, or await it for a list"})
 
 
 def walk(ask: Callable[[bytes], Future[list[Any]]], read: Callable[[list[bytes]], Iterable[T]]) -> Listing[T]:

@@ -63,7 +63,7 @@ from copycat.resource.methods import CommandMethod, OperationMethod, QueryMethod
 from copycat.resource.resource import Resource, Timeout
 from copycat.resource.state import NOW, Audience, Change, ChangeHistory, rows, section
 from copycat.resource.subscription import OnEnd, OnGap, Subscription
-from copycat.util.first_guesses import formerly
+from copycat.util.first_guesses import explain, formerly
 from copycat.util.listeners import Listener, Listeners
 from copycat.util.tasks import fail
 
@@ -516,6 +516,9 @@ class ChangeWatch(AsyncIterator[list[T]], Generic[T]):
         await self.close()
 
 
+explain(ChangeWatch, {"with": "async with", "for": "async for changes in watch"})
+
+
 def check_version(after: int | None) -> int | None:
     """Check the log index that a watch is to go on after. Raises ConfigurationError for what is no version."""
     if after is not None and (after.__class__ is not int or after < 0):
@@ -681,3 +684,6 @@ class Mirror:
         for future in self._waiting:
             if not future.done():
                 future.set_exception(why)
+
+
+explain(Mirror, {"with": "async with handle.mirror() as local"})

@@ -47,7 +47,8 @@ def explain(kind: type[Any], instead: Mapping[str, str]) -> None:
     """
     known: dict[str, str] = {**getattr(kind, "_instead", {}), **instead}
     kind._instead = known
-    kind.__getattr__ = _explain_name
+    if known.keys() - SIGNS.keys():  # it slows down each attribute
+        kind.__getattr__ = _explain_name
     if "()" in instead:
         kind.__init__ = _explain_making(kind.__init__, instead["()"])
     for sign in SIGNS.keys() & instead.keys():
