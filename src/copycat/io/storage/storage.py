@@ -45,21 +45,19 @@ GIBIBYTE = 1 << 30
 FREE_SPACE_MIN = 4 * SEGMENT_BYTES
 """What may come before a look at the disk has told: commands that wait, 64 MiB at most, a segment after them, and what
 is written ahead of both."""
-FREE_SPACE_MIN_MAX = 1024 * GIBIBYTE
 
 FREE_PARTS = 8
 """A disk is small if FREE_SPACE_MIN is more than one of so many parts of it, as /dev/shm is in a container. Then a part
 is kept free. Commands that come too fast for that find the disk full, and wait."""
 LOG_PARTS = 2 * FREE_PARTS
 """Of a small disk, a segment of the log and the log between two snapshots take a part each."""
-SNAPSHOT_LOG_SIZE_MAX = 64 * GIBIBYTE
 
 RANGES = {
     "max_segment_size": Range(MEBIBYTE, GIBIBYTE, "bytes"),
     "max_entry_size": Range(KIBIBYTE, 32 * MEBIBYTE, "bytes"),
     "cache_size": Range(MEBIBYTE, 64 * GIBIBYTE, "bytes"),
-    "snapshot_log_size": Range(KIBIBYTE, SNAPSHOT_LOG_SIZE_MAX, "bytes"),
-    "free_space_min": Range(0, FREE_SPACE_MIN_MAX, "bytes"),
+    "snapshot_log_size": Range(KIBIBYTE, 64 * GIBIBYTE, "bytes"),
+    "free_space_min": Range(0, 1024 * GIBIBYTE, "bytes"),
 }
 """Of the sizes that a Storage takes, in Python and as flags."""
 
