@@ -165,18 +165,46 @@ async def test_who_has_started_one_that_cannot_begin_logs_why(
     ]
 
 
+@pytest.mark.parametrize("obstacle", ["frozen", "no log", "no Python"])
+async def test_it_logs_every_other_reason(
+    obstacle: str, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if obstacle == "frozen":  # by PyInstaller, say
+        monkeypatch.setattr(sys, "frozen", True, raising=False)
+    elif obstacle == "no log":
+        (tmp_path / "keeper.log").mkdir()
+    else:
+        python = tmp_path / "python3"
+        python.write_text("#!/bin/sh\necho 'Fatal Python error: no memory' >&2; echo '  <no Python frame>' >&2\n")
+        python.chmod(0o700)
+        monkeypatch.setattr(sys, "executable", str(python))
+    await KeeperProgram(str(tmp_path)).start()
+    reasons = {"frozen": "has its Python built in", "no log": "Is a directory: 'keeper.log'", "no Python": "no memory"}
+    assert reasons[obstacle] in caplog.text
+
+
 FIRST_PROCESS = """
 import asyncio, ctypes, os, sys
-from pathlib import Path
 sys.path.insert(0, os.getcwd())
-from tests.process.test_keeper import kept
+from tests.process.test_keeper import DistributedLock, KeeperProgram, keeper_of, shared
+from copycat.shared import holder, keeping
+holder.LEAVE_SECONDS = keeping.END_SECONDS = 100  # for a busy host
 
-async def main():
+async def main(directory, starter, ending):
     ctypes.CDLL(None).prctl(36, 1)  # PR_SET_CHILD_SUBREAPER: it gets orphans, as process 1 does
-    async with kept(Path(sys.argv[1])):
-        pass
+    async with shared(directory) as cc:
+        if starter == "itself":
+            await KeeperProgram(directory).start()
+        else:
+            code = f"import asyncio, copycat.shared.keeping as k; asyncio.run(k.KeeperProgram({directory!r}).start())"
+            await (await asyncio.create_subprocess_exec(sys.executable, "-c", code)).wait()
+        keeper = await keeper_of(cc)
+        await cc.create("lock", DistributedLock)  # it has reached the keeper
+        if ending == "killed":
+            os.kill(keeper, 9)
+            os.waitid(os.P_PID, keeper, os.WEXITED | os.WNOWAIT)
 
-asyncio.run(main())
+asyncio.run(main(*sys.argv[1:]))
 try:
     print(os.waitpid(-1, os.WNOHANG))
 except ChildProcessError:
@@ -184,9 +212,8 @@ except ChildProcessError:
 """
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="containers are Linux")
-def test_it_is_no_zombie_where_the_program_is_the_first_process(tmp_path: Path) -> None:
-    done = subprocess.run(
-        [sys.executable, "-c", FIRST_PROCESS, tmp_path], cwd=ROOT, capture_output=True, text=True, check=True
-    )
-    assert done.stdout == "no child\n"
+@pytest.mark.skipif(not os.path.exists(f"/proc/self/task/{os.getpid()}/children"), reason="containers are Linux")
+@pytest.mark.parametrize(("starter", "ending"), [("itself", "last"), ("a child", "last"), ("a child", "killed")])
+def test_it_is_no_zombie_where_the_program_is_the_first_process(starter: str, ending: str, tmp_path: Path) -> None:
+    command = [sys.executable, "-c", FIRST_PROCESS, str(tmp_path), starter, ending]
+    assert subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout == "no child\n"

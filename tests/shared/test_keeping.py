@@ -1,6 +1,7 @@
 """A keeper holds the directory for several processes, and ends with the last. Virtual time."""
 
 import asyncio
+import errno
 import subprocess
 import sys
 from pathlib import Path
@@ -74,6 +75,27 @@ def test_it_reads_the_state_while_the_one_before_still_holds(monkeypatch: pytest
         await kept("b", machine=machine)
         assert holders == ["a"]
         assert await got(machine, "b", "x") == 1
+
+    simulate_machine(scenario, keepers=True)
+
+
+@pytest.mark.parametrize("file", ["/lock", "/clients/"])
+def test_one_that_is_short_of_files_for_a_while_holds_all_the_same(file: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(machine: SharedMachine) -> None:
+        def read(disk: Any, path: str) -> list[str]:
+            if file in path and machine.keepers:
+                raise OSError(errno.EMFILE, "Too many open files")
+            return read_notes(disk, path)
+
+        for name in "ab":
+            await machine.client(name)
+        with monkeypatch.context() as short:
+            short.setattr(
+                "copycat.shared.holder.read_notes" if file == "/lock" else "copycat.shared.files.read_notes", read
+            )
+            await asyncio.sleep(SOON)
+        await asyncio.sleep(2 * BLINK)
+        assert machine.holder() == "keeper-1"
 
     simulate_machine(scenario, keepers=True)
 

@@ -15,7 +15,8 @@ import asyncio
 import logging
 import os
 from collections.abc import Callable, Collection, Coroutine, Iterator
-from contextlib import closing, suppress
+from contextlib import closing
+from functools import partial
 from math import inf
 from random import Random
 from typing import Any, Protocol, TypeVar
@@ -30,10 +31,11 @@ from copycat.io.transport.unix import UnixTransport
 from copycat.raft.client.connections import HELLO
 from copycat.raft.client.session import LOST_SHARE
 from copycat.raft.protocol.wire import HEADER_ENDED, HEADER_UNREGISTER, Tag, decode_notice, unpack
+from copycat.shared.keeper import NAME
 from copycat.util.address import Address
 from copycat.util.clock import Clock
 from copycat.util.loop_thread import LoopThread
-from copycat.util.process import boot_id, process_space
+from copycat.util.process import boot_id, bury, process_space
 from copycat.util.tasks import TaskOwner
 from copycat.util.waiting import Backoff
 
@@ -181,10 +183,18 @@ class WillRegistry(Struct, frozen=True, kw_only=True):
             except FileNotFoundError:
                 continue  # it was taken back just now
             except DirectoryInUseError:
-                with suppress(OSError):  # likewise
-                    yield " ".join(note for note in read_notes(self.disk, path) if not note.startswith(WILL))
+                yield from self._writer(path)
             except OSError as error:
                 yield f"the process of {path}: {error}"
+
+    def _writer(self, path: str) -> list[str]:
+        """The process that has locked this will; none if it took that back just now."""
+        try:
+            return [" ".join(note for note in read_notes(self.disk, path) if not note.startswith(WILL))]
+        except FileNotFoundError:
+            return []
+        except OSError as error:
+            return [f"the process of {path}: {error}"]
 
 
 class LoopRunner(Protocol):
@@ -218,7 +228,8 @@ class Surroundings(Struct, frozen=True, kw_only=True):
     """The surroundings that the processes of a host have in common; a simulation has its own.
 
     boot: names the kernel that runs. space: see `process_space`. socket: what reaches the socket at a path, and listens
-    there. thread: where a server runs. random, clock, nonces: as for RaftClient.
+    there. thread: where a server runs. bury: takes the status of keepers that have ended as children of this process.
+    random, clock, nonces: as for RaftClient.
     """
 
     disk: SharedDisk = field(default_factory=OsDisk)
@@ -226,6 +237,7 @@ class Surroundings(Struct, frozen=True, kw_only=True):
     space: str = field(default_factory=process_space)
     socket: Callable[[str], Transport] = UnixTransport
     thread: Callable[[str], LoopRunner] = LoopThread
+    bury: Callable[[], object] = partial(bury, NAME)
     random: Random | None = None
     clock: Clock | None = None
     nonces: Callable[[int], bytes] = os.urandom

@@ -253,6 +253,7 @@ class ReplicaHolder:
     ) -> None:
         disk = around.disk
         self._load = load
+        self._duty = duty
         self._succession = Succession(
             disk, storage.directory, names, now=lambda: asyncio.get_running_loop().time(), duty=duty
         )
@@ -274,6 +275,7 @@ class ReplicaHolder:
         self._taking: asyncio.Task[None] | None = None
         self._succeeding: asyncio.Task[None] | None = None
         self._failure: BaseException | None = None  # why this process could not hold, or not go on
+        self._told = ""  # the problem that was logged last
         self._rests_until = 0.0
         self._pauses = Backoff(RETRY_SECONDS, REST_SECONDS)
         self._unshared_since: float | None = None
@@ -291,23 +293,39 @@ class ReplicaHolder:
 
     async def take_over(self, seconds: float = TAKE_OVER_SECONDS) -> None:
         """Take the place of a holder that is less suited than this process, if it lets go soon."""
-        if not self._succession.is_due(self._notes()):
+        loop = asyncio.get_running_loop()
+        if not await self._is_due(loop.time() + seconds):
             return
         if self._foresight is None:
             await self.get_ahead()
-        bell, loop = self._around.way(self.directory), asyncio.get_running_loop()
-        until = loop.time() + seconds
+        bell, until = self._around.way(self.directory), loop.time() + seconds
         try:
-            while self._succession.is_due(self._notes()) and loop.time() < until:
+            while await self._is_due(until) and loop.time() < until:
                 if self._succession.claim():
                     with suppress(CopycatError):
                         (await bell.connect(DOOR, HELLO, lambda _connection, _frames: None, timeout=1.0)).close()
                     await self.take()
+                    self._tell_problem()
                 await asyncio.sleep(RING_SECONDS)
         finally:
             self._foresight = None  # of which memory is full, if the other has not let go
             self._succession.withdraw()
             await bell.close()
+
+    async def _is_due(self, until: float) -> bool:
+        """Whether this process is better suited than the holder. A keeper that cannot read that just now tries again
+        until then: no caller waits for it, and the next keeper would come a minute later."""
+        while True:
+            try:
+                return self._succession.is_due(read_notes(self._disk, self._lock_path))
+            except OSError as error:
+                if self._duty is not Duty.KEEPER or isinstance(error, FileNotFoundError):
+                    return False
+                self.problem = self._explained(error)
+                self._tell_problem()
+            if asyncio.get_running_loop().time() >= until:
+                return False
+            await asyncio.sleep(RETRY_SECONDS)
 
     async def get_ahead(self) -> None:
         """Do what need not wait until another lets go, when all others wait: load the code, and read the state."""
@@ -338,7 +356,9 @@ class ReplicaHolder:
         pauses = Backoff(SUCCEED_SECONDS, inf)
         for _ in range(SUCCEED_ATTEMPTS):
             await self.take()
+            self._tell_problem()
             await pauses.pause()
+        self._around.bury()
 
     async def _take(self) -> None:
         now = asyncio.get_running_loop().time()
@@ -447,7 +467,7 @@ class ReplicaHolder:
             self._rest(failure if failure is not None else error, self._pauses.next_delay())
             return
         self._pauses.reset()
-        self.held, self._thread, self.problem = held, thread, None
+        self.held, self._thread, self.problem, self._told = held, thread, None, ""
         _log.info("this process holds %s", self.directory)
         if held.reason is not None:  # while it opened, or just after
             self._halted(held, held.reason)
@@ -496,7 +516,18 @@ class ReplicaHolder:
             self._rests_until = 0.0  # there is nothing to hold before it is back, or nothing wrong
             return
         self._rests_until = asyncio.get_running_loop().time() + seconds
-        _log.warning("this process leaves %s to others for a while: %s", self.directory, self.problem)
+        self._told = ""
+        self._tell_problem()
+
+    def _tell_problem(self) -> None:
+        """Log why this process does not hold: once, though it tries again and again. No caller hears of it if another
+        process takes over."""
+        problem = self.problem
+        if not (
+            problem is None or isinstance(problem, DirectoryGoneError | YieldedError) or str(problem) == self._told
+        ):
+            self._told = str(problem)
+            _log.warning("this process leaves %s to others for a while: %s", self.directory, problem)
 
     def _halted(self, held: "HeldReplica | None", error: BaseException) -> None:
         thread = self._thread
@@ -528,6 +559,7 @@ class ReplicaHolder:
                 await thread.close(held.close())
         finally:
             self._disk.leave()
+            self._around.bury()
 
     async def see_keeper_off(self) -> bool:
         """After `close`: if this process was the last to use the directory, wait until a keeper has left it, too.

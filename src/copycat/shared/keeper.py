@@ -5,11 +5,14 @@
 
 import os
 import sys
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Any
 
 READY = "ready"
 """The line that ends what it says to the worker that has started it. After that, it has a log of its own."""
+
+NAME = "copycat-keeper"
+"""Of its process, on Linux: by this it is known when it has ended, too."""
 
 LOG_FILE = "keeper.log"
 LOG_BYTES_MAX = 1 << 20
@@ -32,6 +35,7 @@ def main(directory: str, **numbers: Any) -> None:
     from copycat.shared.keeping import Keeper
     from copycat.shipped import make_server
     from copycat.util.lazy_import import spare_collector
+    from copycat.util.loop_thread import kept_awake
     from copycat.util.open_files import become_owner, open_as_many_as_allowed
 
     become_owner(directory, needed=[os.__file__, __file__])  # which root may have for itself
@@ -42,7 +46,7 @@ def main(directory: str, **numbers: Any) -> None:
     storage = SharedStorage(directory, disk)
 
     async def keep() -> None:
-        loop = asyncio.get_running_loop()
+        loop = kept_awake(asyncio.get_running_loop())
         keeper = Keeper(
             storage,
             Surroundings(disk=disk, thread=SameLoop),
@@ -79,8 +83,9 @@ def _stand_alone() -> None:
     import signal
 
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
-    for limit in (resource.RLIMIT_AS, resource.RLIMIT_CPU, resource.RLIMIT_DATA, resource.RLIMIT_FSIZE):
+    for name in ("AS", "CPU", "DATA", "FSIZE", "NPROC"):
         with suppress(OSError, ValueError):
+            limit = getattr(resource, f"RLIMIT_{name}")
             hard = resource.getrlimit(limit)[1]
             resource.setrlimit(limit, (hard, hard))
     with suppress(OSError):
@@ -102,21 +107,15 @@ def _leave_worker() -> None:
 
 
 def _log_in(directory: str) -> None:
-    """Write warnings to a file, where there can be one."""
+    """Write warnings to a file. Raises OSError: a keeper that could not say why it ends does not begin."""
     import logging
 
     from copycat.io.storage.locks import Place
 
-    try:
-        place = Place(directory)
-        try:
-            file = place.open(f"{directory}/{LOG_FILE}", os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC)
-        finally:
-            place.close()
-        if os.fstat(file).st_size > LOG_BYTES_MAX:
-            os.ftruncate(file, 0)
-    except OSError:
-        return
+    with closing(Place(directory)) as place:
+        file = place.open(f"{directory}/{LOG_FILE}", os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC)
+    if os.fstat(file).st_size > LOG_BYTES_MAX:
+        os.ftruncate(file, 0)
     logging.basicConfig(
         stream=open(file, "a", encoding="utf-8"),  # noqa: SIM115  # until the process ends
         format=f"%(asctime)s keeper {os.getpid()}: %(message)s",
@@ -125,6 +124,8 @@ def _log_in(directory: str) -> None:
 
 
 if __name__ == "__main__":
+    with suppress(OSError), open("/proc/self/comm", "wb") as comm:
+        comm.write(NAME.encode())
     if os.fork():  # before anything is loaded, because the program that started this waits
         os._exit(0)
     sys.path += os.environ.pop("COPYCAT_KEEPER_PATH").split(os.pathsep)  # last, as packages are: some hide Python's own

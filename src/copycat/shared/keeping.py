@@ -21,8 +21,9 @@ import msgspec
 from copycat.io.storage.storage import Storage
 from copycat.shared.files import Surroundings
 from copycat.shared.holder import Duty, HeldReplica, MakeServer, ReplicaHolder
-from copycat.shared.keeper import READY
+from copycat.shared.keeper import NAME, READY
 from copycat.util.loop_thread import on_own_thread
+from copycat.util.process import bury
 from copycat.util.waiting import Backoff
 
 _log = logging.getLogger(__name__)
@@ -178,20 +179,18 @@ class KeeperProgram:
 
         Raises nothing: without a keeper, the holder stays, and the log says why.
         """
-        interpreter = python()
-        if interpreter is None:
-            return
         try:
-            problem = await on_own_thread(lambda: self._start(interpreter), "copycat-keeper")
+            problem = await on_own_thread(self._start, "copycat-keeper")
         except Exception as error:  # whatever this process is short of
             problem = str(error) or type(error).__name__
         if problem and problem != self._told:
             _log.warning("no keeper could be started for %s, so its holder stays: %s", self._directory, problem)
         self._told = problem
 
-    def _start(self, interpreter: str) -> str:
+    def _start(self) -> str:
         """Returns why it has not begun, in its own words if it had any; "": it has."""
-        _bury()
+        if (interpreter := python()) is None:
+            return f"this program has its Python built in. {VARIABLE}=0 ends this warning"
         given = [f"{name}={int(value)}" for name, value in self._settings.items() if value is not None]
         with subprocess.Popen(
             # -I, -S: neither the program's variables, nor its directory, nor its packages change what runs.
@@ -206,7 +205,6 @@ class KeeperProgram:
             env={**SPARING, **os.environ, PATH_VARIABLE: self._path},
             start_new_session=True,
         ) as process:
-            _groups.add(process.pid)
             try:
                 said = process.communicate(timeout=START_SECONDS)[1].splitlines()
             except subprocess.TimeoutExpired:
@@ -214,33 +212,15 @@ class KeeperProgram:
                 return f"it has not begun within {START_SECONDS:g} s"
         if READY in said:
             return ""
-        return said[-1] if said else f"it ended with status {process.returncode}, and no word: something has killed it"
-
-
-_groups: set[int] = set()
-"""Of the keepers that were started here, and may be children of this process."""
-
-
-def _bury() -> bool:
-    """Take the status of keepers that have ended. Returns whether there are others.
-
-    A process without a parent becomes a child of the first one in its container. If that is a program, and not an init,
-    it would stay there as a zombie.
-    """
-    for group in list(_groups):
-        try:
-            has_ended = os.waitpid(-group, os.WNOHANG)[0] != 0
-        except ChildProcessError:  # it is another's, as usual
-            has_ended = True
-        if has_ended:
-            _groups.discard(group)
-    return bool(_groups)
+        if not said:
+            return f"it ended with status {process.returncode}, and no word: something has killed it"
+        return next((line for line in said if line.startswith("Fatal Python error")), said[-1])
 
 
 async def bury_keepers() -> None:
     """A keeper has left its directory: if it is a child of this process, wait for its end, which takes milliseconds."""
     pauses, until = Backoff(0.002, 0.05), asyncio.get_running_loop().time() + END_SECONDS
-    while _bury() and asyncio.get_running_loop().time() < until:
+    while bury(NAME) and asyncio.get_running_loop().time() < until:
         await pauses.pause()
 
 

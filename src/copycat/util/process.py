@@ -1,8 +1,9 @@
-"""This process and its kernel, by names that others recognise."""
+"""This process and its kernel, by names that others recognise; and the children that it did not ask for."""
 
 import os
 import socket
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 from copycat.errors import ConfigurationError
@@ -46,6 +47,21 @@ def process_space() -> str:
         return f"pid namespace {os.stat('/proc/self/ns/pid').st_ino}"
     except OSError:
         return ""  # there is one for all
+
+
+def bury(name: str) -> bool:
+    """Take the status of the children with this name that have ended. Returns whether there are others.
+
+    A process without a parent becomes a child of the first one in its container. If that is a program, and not an init,
+    it would stay there as a zombie. Source: proc(5), "children" and "comm"; only Linux has these, and containers.
+    """
+    others = False
+    with suppress(OSError):
+        for child in Path(f"/proc/self/task/{os.getpid()}/children").read_bytes().split():
+            with suppress(OSError):  # the program has taken it just now
+                if Path(f"/proc/{int(child)}/comm").read_bytes().strip() == name.encode():
+                    others |= os.waitpid(int(child), os.WNOHANG)[0] == 0
+    return others
 
 
 def _sysctl(name: bytes) -> str:

@@ -171,6 +171,7 @@ class SharedMachine:
             )
 
         surroundings = Surroundings(
+            bury=bool,  # no process has children
             disk=disk,
             boot=f"boot-{self._boots}",
             socket=lambda _path: PathTransport(self.network.transport(host), self.directories),
