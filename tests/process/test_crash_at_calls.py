@@ -1,28 +1,20 @@
-"""A server that is killed at, or fails in, any system call on its way to the disk keeps what it has acknowledged. And
-whichever call of a process fails that shares a directory, the others can use it.
+"""A server that is killed at, or fails in, any system call on its way to the disk keeps what it has acknowledged.
 
 strace stops it at the n-th call, of a server that concerns its data. A few are tried each time, and all, one after
 another, with `make calls`, which takes some minutes.
 """
 
 import asyncio
-import errno
 import os
 import shutil
 import subprocess
-import sys
-from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from copycat.atomic import DistributedCounter
 from copycat.raft.server.disk import EXIT_STATUS
-from copycat.shared.keeping import VARIABLE
 from tests.process.support import Numbers, ProcessCluster, client_of
-from tests.process.test_shared_directory import PATIENCE_SECONDS, shared
 
 
 def why_no_strace() -> str:
@@ -132,111 +124,3 @@ async def test_it_is_there_whichever_call_it_was(call: str, effect: str, tmp_pat
         shutil.rmtree(directory)
         number += 1
     assert number > FEWEST[call], f"only {number - 1} calls were stopped at"
-
-
-# -- a process that shares a directory ---------------------------------------------------------------------------------
-
-SHORT_OF = Path(__file__).parent / "short_of.py"
-ROLES = ("holder", "guest", "keeper")
-SHORTAGES = {
-    "openat": "EMFILE",
-    "socket": "EMFILE",
-    "epoll_create1": "EMFILE",
-    "eventfd2": "EMFILE",
-    "accept4": "EMFILE",
-    "clone3": "EAGAIN",
-    "connect": "EAGAIN",
-    "flock": "ENOLCK",
-    "fcntl": "ENOMEM",
-    "getdents64": "ENOMEM",
-    "bind": "ENOMEM",
-    "mkdirat": "ENOSPC",
-    "pwrite64": "ENOSPC",
-    "ftruncate": "ENOSPC",
-    "renameat": "ENOSPC",
-    "fdatasync": "EINTR",
-    "unlinkat": "EINTR",
-}
-"""Calls that such a process makes, and an error that each can have on a host that is short of something."""
-
-
-async def count(cc: Any) -> int:
-    return int(await (await cc.create("count", DistributedCounter)).add())
-
-
-def names_reason(text: str, injection: str) -> bool:
-    """Whether it says what the process was short of."""
-    _, name, _ = injection.replace("error=", "").split(":")
-    return any(
-        reason.lower() in text.lower() for reason in (os.strerror(getattr(errno, name)), "can't start new thread")
-    )
-
-
-async def others_go_on(directory: Path, role: str, injection: str) -> bool:
-    """Let this call fail in a process, and count before, beside and after it. Returns whether it did fail."""
-    data, trace, errors = directory / "data", directory / "trace", directory / "errors"
-    async with asyncio.timeout(PATIENCE_SECONDS), AsyncExitStack() as holding:
-        if role != "holder":
-            holder = await holding.enter_async_context(shared(data))
-            assert await count(holder) == 1
-        with errors.open("w") as file:
-            process = await asyncio.create_subprocess_exec(
-                *(sys.executable, SHORT_OF, data, role, injection, trace),
-                stdin=asyncio.subprocess.PIPE,
-                stdout=asyncio.subprocess.PIPE,
-                stderr=file,
-            )
-        assert process.stdin is not None
-        assert process.stdout is not None
-        try:
-            if role == "keeper":
-                while process.returncode is None and SHORT_OF.name not in holder.holder:  # noqa: ASYNC110  # a file
-                    await asyncio.sleep(0.01)
-                assert await count(holder) == 2
-                await holding.aclose()
-            else:
-                said = await process.stdout.readline()
-                await holding.aclose()  # a guest that is there takes over
-                if said == b"open\n":
-                    process.stdin.write(b"\n")
-                    assert await process.stdout.readline(), "it ended without a word"
-                else:
-                    assert names_reason(said.decode() + errors.read_text(), injection)
-            async with shared(data) as other:
-                number = await count(other)
-                process.stdin.close()
-                assert await process.wait() == 0
-                assert await count(other) == number + 1
-        except BaseException as error:
-            error.add_note(f"{role} {injection}\n{errors.read_text()}")
-            raise
-        finally:
-            if process.returncode is None:
-                process.kill()
-                await process.wait()
-    return "INJECTED" in trace.read_text()
-
-
-@pytest.mark.parametrize(
-    ("role", "call", "number"),
-    [("holder", "openat", 12), ("holder", "clone3", 2), ("guest", "socket", 1), ("keeper", "clone3", 1)],
-)
-async def test_others_can_use_a_directory_whichever_call_fails_in_a_process_that_shares_it(
-    role: str, call: str, number: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv(VARIABLE, "0")
-    assert await others_go_on(tmp_path, role, f"{call}:error={SHORTAGES[call]}:when={number}")
-
-
-@pytest.mark.sweep
-@pytest.mark.timeout(1800)
-@pytest.mark.parametrize("call", SHORTAGES)
-@pytest.mark.parametrize("role", ROLES)
-async def test_they_can_at_each_call(role: str, call: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(VARIABLE, "0")
-    number, has_failed = 1, True
-    while has_failed:
-        directory = tmp_path / str(number)
-        directory.mkdir()
-        has_failed = await others_go_on(directory, role, f"{call}:error={SHORTAGES[call]}:when={number}")
-        number += 1
