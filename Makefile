@@ -24,7 +24,7 @@ unexport PYTHONDONTWRITEBYTECODE  # processes are started a thousand times: what
 
 .DEFAULT_GOAL := help
 .PHONY: help run test test-long lint types contracts pytest parts coverage heart mutants canaries fuzz judges docs release fix bench simulate \
-    chaos calls search clean
+    chaos calls search versions clean
 
 help:
 	@echo 'make run         the demo (sets up .venv on first use)'
@@ -41,6 +41,7 @@ help:
 	@echo '                 95 % of their branches                      (ARGS="--help")'
 	@echo 'make fuzz        what reads bytes from outside, with atheris (ARGS="--seconds 3600 --only segment")'
 	@echo 'make judges      tests of other projects, on Copycat: tooz, Patroni, Celery, kombu, limits, Django'
+	@echo 'make versions    the tests on each Python that is here, with the oldest and newest dependencies (ARGS=--quick)'
 	@echo 'make docs        the manual as a site, in dist/manual/site; strict about its links'
 	@echo 'make release     wheel, source archive and notes in dist/, installed and tried; publishes nothing'
 
@@ -84,6 +85,10 @@ parts: $(STAMP)
 	    wait $$rest; rest=$$?; wait $$random; random=$$?; wait $$core; core=$$?; wait $$server; server=$$?; \
 	    cat $(VENV)/random.log $(VENV)/core.log $(VENV)/server.log $(VENV)/rest.log; \
 	    exit $$((front | rest | random | core | server))
+
+# Ten minutes for each Python; CI runs it with --quick. ARGS="--only 3.14 tests/io": these tests, on that one.
+versions: $(STAMP)
+	@$(BIN)/python -m tests.versions $(ARGS)
 
 coverage: $(STAMP)
 	@$(BIN)/coverage run -m pytest $(ARGS) && $(BIN)/coverage report

@@ -1,0 +1,171 @@
+"""The tests on each Python that this machine has, and with the oldest and newest dependencies: `make versions`.
+
+The oldest releases that pyproject.toml allows run on the oldest Python, the newest on all others. Each pair has an
+environment of its own in .venv/versions, which is made again when pyproject.toml changes, or on another day.
+"""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+import time
+import tomllib
+from argparse import ArgumentParser
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from datetime import date
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+ROOT: Final = Path(__file__).parent.parent
+HOME: Final = ROOT / ".venv" / "versions"
+
+EXTRAS: Final = ("fast", "cli", "certificates", "web", "examples")
+"""What users install. Tools for work on Copycat are those of requirements-dev.lock."""
+
+TOOLS: Final = ("hypothesis", "prometheus_client", "pytest", "pytest-asyncio", "pytest-timeout", "PyYAML")
+
+OF_PYTHON: Final = (
+    *("atomic", "collections", "coordination", "resource", "raft/client/test_submitter.py", "io/test_values.py"),
+    *("test_handle.py", "test_transaction.py", "test_errors.py", "testing/simulator/test_loop.py"),
+    *("util/test_data_struct.py", "util/test_first_guesses.py", "util/test_tasks.py", "blocking/test_calls.py"),
+)
+"""The quick tests, which each Python runs. None starts a process, or depends on how quick the machine is."""
+
+OF_DEPENDENCIES: Final = (
+    *("io/test_serializer.py", "cli/test_certificates.py", "web/test_serving.py", "etcd/test_http2.py"),
+    *(f"frameworks/test_{each}.py" for each in ("celery_urls", "celery_broker", "channels", "django", "limits")),
+)
+"""Those that run besides with the oldest dependencies, and on the newest Python."""
+
+NOT_QUICK: Final = ("resource/test_effort.py", "resource/test_turns.py", "collections/test_through_a_server.py")
+"""Those among them that measure, take long, or use the network."""
+
+OF_TOOLS: Final = (
+    *("site", "benchmarks", "releases/test_interface.py", "releases/test_build.py"),
+    *("blocking/test_generated.py", "deploy/test_manifests.py", "test_package.py"),
+)
+"""Those that need tools which these environments do not have."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Trial:
+    """One Python, with the oldest or the newest dependencies. has_extras: whether it has more than the base."""
+
+    version: str
+    python: Path
+    is_oldest: bool
+    has_extras: bool
+
+    def __str__(self) -> str:
+        return f"{self.version}-{'oldest' if self.is_oldest else 'newest'}"
+
+
+def project() -> dict[str, Any]:
+    found: dict[str, Any] = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
+    return found
+
+
+def supported() -> list[str]:
+    """The versions of Python that the package names, the oldest first."""
+    return re.findall(r":: (3\.\d+)", " ".join(project()["classifiers"]))
+
+
+def oldest(requirement: str) -> str:
+    """The same requirement, for the first release that it allows. Raises ValueError if it has no lower bound."""
+    pinned, count = re.subn(r">=([\d.]+)[^;]*", r"==\1", requirement, count=1)
+    if not count:
+        raise ValueError(f"{requirement!r} has no lower bound")
+    return pinned
+
+
+def requirements(trial: Trial) -> list[str]:
+    """What is installed for it."""
+    extras = [each for extra in EXTRAS if trial.has_extras for each in project()["optional-dependencies"][extra]]
+    wanted = [oldest(each) if trial.is_oldest else each for each in (*project()["dependencies"], *extras)]
+    pinned = (ROOT / "requirements-dev.lock").read_text("utf-8").splitlines()
+    return [*wanted, *(each for each in pinned if each.partition("==")[0] in TOOLS)]
+
+
+def find(version: str) -> Path | None:
+    """That Python: the one that runs this, or one on the path, of pyenv, or in .venv/python3.14 and the like."""
+    name = f"python{version}"
+    pyenv = Path(os.environ.get("PYENV_ROOT") or Path.home() / ".pyenv", "versions")
+    own = HOME.parent / name / "bin" / name
+    places = [sys.executable, shutil.which(name), *pyenv.glob(f"{version}.*/bin/{name}"), own]
+    ask = "import ssl, sys; print(*sys.version_info[:2], sep='.')"
+    for place in places:
+        if place is not None and Path(place).is_file():
+            answer = subprocess.run([place, "-c", ask], capture_output=True, text=True)  # a shim may have none
+            if answer.stdout.strip() == version:
+                return Path(place)
+    return None
+
+
+def trials(pythons: dict[str, Path], versions: Sequence[str], *, is_quick: bool) -> Iterator[Trial]:
+    """What is tried with these Pythons, of those `versions` that are supported: the longest first."""
+    if versions[0] in pythons:
+        yield Trial(version=versions[0], python=pythons[versions[0]], is_oldest=True, has_extras=True)
+    later = [each for each in pythons if each != versions[0]] or list(pythons)
+    for version in reversed(later):
+        has_extras = version == later[-1] or not is_quick
+        yield Trial(version=version, python=pythons[version], is_oldest=False, has_extras=has_extras)
+
+
+def prepare(trial: Trial) -> Path:
+    """Make its environment, unless that is there; returns its Python. Raises CalledProcessError."""
+    home, wanted = HOME / str(trial), requirements(trial)
+    python, stamp, made_of = home / "bin" / "python", home / ".set-up", repr((trial, wanted, date.today()))
+    if not stamp.exists() or stamp.read_text() != made_of:
+        run = partial(subprocess.run, check=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+        run([trial.python, "-m", "venv", "--clear", "--without-pip", home])
+        pip = [sys.executable, "-m", "pip", "--python", python, "install"]
+        run([*pip, "--disable-pip-version-check", "--no-compile", *wanted])
+        (site,) = home.glob("lib/python*/site-packages")
+        (own,) = Path(sys.prefix).glob("lib/python*/site-packages/copycat_raft-*.dist-info")
+        shutil.copytree(own, site / own.name)  # as `pip install -e .` leaves it, without building it again
+        (site / "copycat.pth").write_text(f"{ROOT / 'src'}\n")
+        stamp.write_text(made_of)
+    return python
+
+
+def paths(tests: Sequence[str], flag: str = "") -> list[str]:
+    return [f"{flag}tests/{each}" for each in tests]
+
+
+def attempt(trial: Trial, tests: Sequence[str], *, is_quick: bool) -> bool:
+    """Run the tests, and say how that went. Returns whether they passed."""
+    began = time.monotonic()
+    chosen = [*OF_PYTHON, *(OF_DEPENDENCIES if trial.has_extras else ())]
+    quick = ["-m", "not (long or slow or process)", *paths(chosen), *paths(NOT_QUICK, "--ignore=")]
+    whole = ["-m", "not long", *paths(OF_TOOLS, "--ignore=")]
+    try:
+        pytest = [prepare(trial), "-m", "pytest", "-q", "-p", "no:cacheprovider"]
+        pytest += [*(quick if is_quick else whole), *tests]
+        done = subprocess.run(pytest, cwd=ROOT, check=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+    except subprocess.CalledProcessError as error:
+        print(f"{error.stdout}{trial}: FAILED", flush=True)
+        return False
+    print(f"{trial}: {done.stdout.splitlines()[-1]}; {time.monotonic() - began:.0f} s in all", flush=True)
+    return True
+
+
+def main() -> int:
+    parser = ArgumentParser(description=__doc__, epilog="Other arguments are for pytest.", allow_abbrev=False)
+    parser.add_argument("--quick", action="store_true", help="what CI runs: about a minute for each Python")
+    parser.add_argument("--only", default="", help="such as 3.13, or oldest")
+    options, tests = parser.parse_known_args()
+    versions = supported()
+    pythons = {version: python for version in versions if (python := find(version))}
+    for version in sorted({*versions} - pythons.keys()):
+        print(f"{version}: skipped, because this machine does not have it", flush=True)
+    chosen = [each for each in trials(pythons, versions, is_quick=options.quick) if options.only in str(each)]
+    with ThreadPoolExecutor(2) as pool:
+        return not all(list(pool.map(partial(attempt, tests=tests, is_quick=options.quick), chosen)))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
