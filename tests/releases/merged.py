@@ -115,7 +115,7 @@ MERGED: Final[dict[str, tuple[str, ...]]] = {
     "resource.state": ("resource.parts", "resource.numbers", "resource.history", "resource.audience"),
     "resource.event_stream": ("resource.watch", "resource.event_stream"),
     "collections.watched_machine": ("collections.order", "collections.watched_machine"),
-    "collections.watching": ("collections.pages", "collections.watching"),
+    "collections.watching": ("collections.pages", "collections.watching", "collections.mirror"),
     "collections.cache": ("collections.cache_machine", "collections.cache"),
     "portable.lines": ("portable.lines", "portable.sorting"),
     "portable.exporting": ("portable.state", "portable.exporting"),

@@ -65,7 +65,7 @@ def test_programs_that_end_soon_load_no_server_where_others_hold_the_directory()
 
 def test_a_command_that_reads_a_map_loads_no_other_kind_of_resource() -> None:
     assert loaded(GET, *KINDS) == {
-        *("collections", "collections.map", "collections.map_machine", "collections.mirror", "collections.watching"),
+        *("collections", "collections.map", "collections.map_machine", "collections.watching"),
         *("collections.watched_machine", "kinds", "kinds.kind", "kinds.map", "kinds.notation"),
     }
 

@@ -11,10 +11,10 @@ from copycat.resource import Timeout, event_stream
 
 if TYPE_CHECKING:
     from copycat import atomic, collections  # noqa: F401  # named by the bases of classes
-    from copycat.collections import mirror
+    from copycat.collections import watching
 
 A = TypeVar("A", bound=event_stream.Mirror)
-E = TypeVar("E", bound="mirror.EntriesMirror[Any, Any]")
+E = TypeVar("E", bound="watching.EntriesMirror[Any, Any]")
 K = TypeVar("K")
 V = TypeVar("V")
 

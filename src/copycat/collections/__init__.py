@@ -7,9 +7,8 @@ from copycat.util.lazy_import import load_later
 if TYPE_CHECKING:
     from copycat.collections.cache import CacheFigures, DistributedCache
     from copycat.collections.map import DistributedMap, MapWatch
-    from copycat.collections.mirror import MapChange, MapMirror
     from copycat.collections.set import DistributedSet, SetChange, SetMirror, SetWatch
-    from copycat.collections.watching import Listing
+    from copycat.collections.watching import Listing, MapChange, MapMirror
 else:  # a program loads what it uses
     __getattr__ = load_later(
         __name__,
@@ -19,8 +18,8 @@ else:  # a program loads what it uses
             "DistributedMap": "copycat.collections.map",
             "DistributedSet": "copycat.collections.set",
             "Listing": "copycat.collections.watching",
-            "MapChange": "copycat.collections.mirror",
-            "MapMirror": "copycat.collections.mirror",
+            "MapChange": "copycat.collections.watching",
+            "MapMirror": "copycat.collections.watching",
             "MapWatch": "copycat.collections.map",
             "SetChange": "copycat.collections.set",
             "SetMirror": "copycat.collections.set",

@@ -12,8 +12,7 @@ from functools import partial
 from random import Random
 from typing import Any
 
-from copycat.collections import DistributedMap
-from copycat.collections.mirror import MapMirror
+from copycat.collections import DistributedMap, MapMirror
 from copycat.errors import ClosedError, CopycatError, NotYetSupportedError, WatchGapError
 from copycat.handle import Copycat
 from copycat.resource import PersistenceMode
