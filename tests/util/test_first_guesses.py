@@ -14,7 +14,6 @@ import pytest
 import copycat
 from copycat import atomic, blocking, collections, coordination
 from copycat.errors import CopycatError, ResourceTypeError
-from copycat.handle import CLASSES
 from copycat.resource.loading import resources_in
 from copycat.util.first_guesses import SIGNS, explained, formerly
 from tests.resource.harness import Replicas, connect
@@ -220,10 +219,16 @@ def test_a_keyword_that_is_not_taken_is_answered_with_those_that_are() -> None:
         call(5)
 
 
-def test_every_shipped_type_is_known_by_its_class() -> None:
-    kinds = [kind for kind in SHIPPED if kind is not coordination.DistributedGroup]  # which is a map
+@pytest.mark.parametrize("kind", SHIPPED, ids=lambda kind: kind.__name__)
+async def test_a_path_of_another_type_names_its_class(kind: Any) -> None:
+    cc = await connect(Replicas(*SHIPPED))
+    await cc.create("it", kind)
+    name = "DistributedMap" if kind is coordination.DistributedGroup else kind.__name__  # a group is a map
+    other = atomic.DistributedCounter if kind is coordination.DistributedLock else coordination.DistributedLock
 
-    assert {kind.machine_class().type_name: kind.__name__ for kind in kinds} == CLASSES
+    for call in (cc.create, cc.get):
+        with pytest.raises(ResourceTypeError, match=f"it is a {name}\\. Name that class"):
+            await call("it", other)
 
 
 async def test_a_copycat_is_not_pickled() -> None:
