@@ -4,12 +4,14 @@ import asyncio
 import json
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 import copycat
+from copycat.cli.authority import Authority
 from copycat.cli.command import NO_ANSWER
 from copycat.cli.main import main
 from copycat.collections import DistributedMap
@@ -23,11 +25,13 @@ from tests.web.support import ask
 
 Run = Callable[..., Awaitable[tuple[int, str]]]
 
+AUTHORITY = Authority.new(datetime.now(UTC))
+
 
 @pytest.fixture
 async def run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> AsyncIterator[Run]:
     """Runs a command as `admin`, or as who `by` names, "" for nobody; gives its exit status, and what it said."""
-    certificates = Certificates(tmp_path)
+    certificates = Certificates(tmp_path, AUTHORITY)
     for name in ("admin", "orders"):
         certificates.user(name)
     members = f"a=127.0.0.1:{free_ports(1)[0]}"
@@ -267,6 +271,44 @@ async def test_a_team_sees_its_own_quota_in_the_shell_and_the_console(run: Run, 
     assert (status, shown.splitlines()[1].split()) == (0, ["path", "shop", "-", "0", "of", "2,048", "-", "-", "0"])
     assert "bank" not in shown
     assert page["quotas"] == [{"team": "path shop", "shares": {"bytes": [0, 2048]}, "refusals": 0}]
+
+
+async def test_no_name_begins_a_line_of_its_own_in_any_answer_or_in_the_log(
+    run: Run, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "copycat")
+    name = "eve\nforged\x1b[31m"
+    Certificates(tmp_path, AUTHORITY).user(name).rename(tmp_path / "eve.pem")
+    steps: list[tuple[str, ...]] = [
+        ("admin", "put", name, name, "1"),
+        ("admin", "grant", name, "read", name),
+        ("admin", "grant", name, "read", "etcd"),
+        ("admin", "access", "open-etcd"),
+        ("admin", "grant", f"member/{name}", "read"),
+        ("admin", "revoke", name, "write", name),
+        ("admin", "access", "on"),
+        ("eve", "put", name, "key", "1"),
+        ("eve", "get", name),
+        ("eve", "grant", name, "administer"),
+        ("eve", "resources"),
+        ("admin", "release", name),
+        ("admin", "quota", "set", "--path", name, "--entries", "1"),
+        ("admin", "quota", "set", "--user", name, "--sessions", "9"),
+        ("admin", "put", name, "beyond", "1"),
+        ("eve", "quota"),
+        ("admin", "revoke", name, "read", name),
+        ("admin", "user", "revoke", f"{name}2", serial_of(tmp_path / "eve.pem")),
+        ("admin", "user", "revoke", name, serial_of(tmp_path / "eve.pem")),
+        ("eve", "get", name),
+        ("eve", "status"),
+        *(("admin", *words) for words in (("access", "show"), ("access", "log"), ("status",))),
+    ]
+
+    said = [(await run(*words, by=user))[1] for user, *words in steps]
+
+    assert sum("forged" in each for each in said) >= len(steps) - 3
+    assert [each for each in said if "\nforged" in each or "\x1b" in each] == []
+    assert [each for each in caplog.messages if not each.isprintable()] == []
 
 
 async def test_who_may_not_administer_is_told_who_may(run: Run) -> None:

@@ -158,7 +158,7 @@ def describe(grants: Grants) -> str:
     lines = [f"permissions: {grants.mode}"]
     if rows:
         lines.append(table(["user", "path", "rights"], rows))
-    lines += [f"revoked: certificate {serial} of {name}" for serial, name in grants.revoked.items()]
+    lines += [f"revoked: certificate {serial} of {in_line(name)}" for serial, name in grants.revoked.items()]
     if grants.etcd_stays_closed:
         lines.append("clients of etcd need a right at etcd, also while no user has one")
     return "\n".join(lines)
@@ -231,7 +231,7 @@ def grant(options: Namespace) -> int:
     ask(options, lambda access: access.grant(options.user, options.path, rights))
     where = options.path or "everywhere"
     facts = {"user": options.user, "rights": options.rights.split(","), "path": options.path}
-    return tell(options, f"{options.user} has {options.rights}: {where}", facts)
+    return tell(options, f"{in_line(options.user)} has {options.rights}: {in_line(where)}", facts)
 
 
 # -- revoke ------------------------------------------------------------------------------------------------------------
@@ -258,9 +258,9 @@ def revoke(options: Namespace) -> int:
     """Have it revoked."""
     rights = read_rights(options.rights)
     ask(options, lambda access: access.revoke(options.user, options.path, rights))
-    where = f"at {options.path}" if options.path else "granted for everywhere"
+    where = f"at {in_line(options.path)}" if options.path else "granted for everywhere"
     facts = {"user": options.user, "rights": options.rights.split(","), "path": options.path}
-    return tell(options, f"{options.user} has no {options.rights} any more {where}", facts)
+    return tell(options, f"{in_line(options.user)} has no {options.rights} any more {where}", facts)
 
 
 # -- user --------------------------------------------------------------------------------------------------------------
@@ -293,7 +293,7 @@ def user(options: Namespace) -> int:
     """Have it revoked."""
     ask(options, lambda access: access.revoke_certificate(options.name, options.serial))
     facts = {"user": options.name, "serial": options.serial}
-    return tell(options, f"certificate {options.serial} of {options.name} is revoked", facts)
+    return tell(options, f"certificate {options.serial} of {in_line(options.name)} is revoked", facts)
 
 
 # -- quota -------------------------------------------------------------------------------------------------------------

@@ -510,6 +510,10 @@ class Subcommand(Struct, frozen=True, kw_only=True):
         flag = next((f"--{each.name}" for each in self.settings if each.attribute == option), "")
         if flag not in text:
             text = f"{flag}: {text}"
+        if isinstance(error, _NO_ANSWER):  # servers have made these words, of names that users gave
+            from copycat.raft.protocol.rights import one_line
+
+            text = one_line(text)
         print(f"copycat {self.name}: {text}", file=sys.stderr)
 
 

@@ -41,6 +41,7 @@ from copycat.errors import (
     ResourceTypeError,
     SessionExpiredError,
 )
+from copycat.raft.protocol.rights import one_line
 from copycat.util.loop_thread import on_own_thread
 from copycat.util.process import process_name
 from copycat.util.waiting import Backoff
@@ -122,7 +123,7 @@ def lock(options: Namespace) -> int:
     except SettingError:
         raise
     except CopycatError as error:
-        print(f"copycat lock: {error}", file=sys.stderr)
+        print(f"copycat lock: {one_line(str(error))}", file=sys.stderr)
         return NOT_FREE if isinstance(error, LockTimeoutError) else FAILED
 
 

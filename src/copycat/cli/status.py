@@ -25,6 +25,7 @@ from copycat.cli.servers import named, servers_of
 from copycat.cli.text import table
 from copycat.raft.inquiry import Answers, ask_all, has_answered, summary, why_refused
 from copycat.raft.protocol.health import said_together
+from copycat.raft.protocol.rights import one_line
 from copycat.util.waiting import Backoff
 
 SETTINGS = (
@@ -94,7 +95,7 @@ def describe(cluster: Mapping[str, Any]) -> str:
         line = f"no leader: {'no member answered' if is_silent else cluster['why_no_leader']}"
     levels = levels_of(cluster["members"]) if cluster["leader"] else []  # without one, none can rise
     lines = [*levels, *certificates_of(cluster["members"]), *problems_of(cluster["members"])]
-    return "\n".join([table(list(COLUMNS), rows), line, *lines])
+    return "\n".join([table(list(COLUMNS), rows), *map(one_line, [line, *lines])])
 
 
 def _why_silent(answer: Mapping[str, Any]) -> str:
@@ -231,7 +232,8 @@ def status(options: Namespace) -> int:
         cluster, why = asyncio.run(wait_until_ready(asked, options.wait))
     tell(options, with_flags(describe(cluster), SETTINGS), cluster)
     if why is not None:
-        print(f"copycat status: not every member was ready within {options.wait:g} s: {why}", file=sys.stderr)
+        told = f"not every member was ready within {options.wait:g} s: {one_line(why)}"
+        print(f"copycat status: {told}", file=sys.stderr)
     if not any(map(has_answered, cluster["members"].values())):
         return NO_ANSWER
     return 0 if cluster["leader"] and why is None else FAILED

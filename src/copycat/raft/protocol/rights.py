@@ -122,6 +122,11 @@ def in_line(word: str) -> str:
     return word if word.isprintable() else repr(word)
 
 
+def one_line(text: str) -> str:
+    """A sentence as one line, whatever names users have given to what it is about."""
+    return text if text.isprintable() else "".join(each if each.isprintable() else repr(each)[1:-1] for each in text)
+
+
 class Quota(NamedTuple):
     """The most that a user, or what is stored at a path, may take; 0: any number.
 

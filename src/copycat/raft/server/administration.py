@@ -28,6 +28,7 @@ from copycat.raft.protocol.rights import (
     in_line,
     in_words,
     names_of,
+    one_line,
     place_of,
     plain_serial,
 )
@@ -126,7 +127,8 @@ class Administration:
         if access.administers(origin.caller):  # others are refused by the log, which keeps that they tried
             paths = (host.path for host in hosts.values())
             if why := why_not_meant(asked.act, asked.arguments, access, paths, self._callers()):
-                self._confirm(origin, partial(answer, origin, request, AccessOutcome(error=why, is_final=True)))
+                refusal = AccessOutcome(error=one_line(why), is_final=True)
+                self._confirm(origin, partial(answer, origin, request, refusal))
                 return
             if asked.act not in ONLY_SHOWING:
                 admission.name_owners()
@@ -181,7 +183,7 @@ class Administration:
         """One of them was applied."""
         caller = in_line(done.caller.name) or "a caller without a certificate"
         who = f"{caller} ({done.caller.serial or 'no certificate'})"
-        refusal = "" if done.refusal is None else done.refusal.message
+        refusal = "" if done.refusal is None else one_line(done.refusal.message)
         is_denied = done.refusal is not None and done.refusal.kind == PERMISSION_DENIED
         if is_denied:
             self._told.add(attempt(done.caller, done.act, done.arguments))
@@ -275,4 +277,4 @@ def why_refused(done: AdministrationDone) -> str:
     """In words; "" when it was done."""
     if done.refusal is None:
         return ""
-    return (NOT_ALLOWED if done.refusal.kind == PERMISSION_DENIED else "") + done.refusal.message
+    return (NOT_ALLOWED if done.refusal.kind == PERMISSION_DENIED else "") + one_line(done.refusal.message)

@@ -15,6 +15,7 @@ from msgspec import Struct, field, to_builtins
 from copycat.raft.core.member_lists import majority
 from copycat.raft.protocol.health import Problem
 from copycat.raft.protocol.levels import OWN, Level
+from copycat.raft.protocol.rights import one_line
 from copycat.raft.server.connections import Peers
 from copycat.raft.server.driver import Driver
 from copycat.raft.server.identity import Identity
@@ -398,7 +399,7 @@ class ProblemList:
             return
         if text is not None and case.text is None and name not in self._current:
             case.since, case.over = self._clock.monotonic(), over
-        case.text = text and _in_line(text)
+        case.text = text and one_line(text)
 
     def judge(self) -> None:
         """Begin and end what is due. Call it a few times a second."""
@@ -461,16 +462,11 @@ class ProblemList:
 
     def note(self, name: str, text: str, level: int | None = logging.INFO) -> None:
         """Something has happened: count it, keep it for the console, and log it at this level; None: not."""
-        text = _in_line(text)
+        text = one_line(text)
         self.counts[name] += 1
         self.incidents.append(Incident(self._clock.wall_ms(), name, text, self._member))
         if level is not None:
             _log.log(level, "%s", text, extra={"event": name, "member": self._member})
-
-
-def _in_line(text: str) -> str:
-    """The text as one line, whatever names users have given to what it is about."""
-    return text if text.isprintable() else "".join(each if each.isprintable() else repr(each)[1:-1] for each in text)
 
 
 def _in_doubt(text: str) -> str:
