@@ -17,11 +17,12 @@ import pytest
 from copycat import blocking
 from copycat.access import Right
 from copycat.cli.command import NO_ANSWER, add_flags, resolve
-from copycat.cli.server import SETTINGS, option, server_of
+from copycat.cli.server import RANGES, SETTINGS, option, server_of
 from copycat.io.storage.metadata import Metadata
 from copycat.io.storage.storage import Storage
 from copycat.raft.server.disk import HALTED_STATUS
 from copycat.testing.processes import free_ports
+from copycat.util.options import Range
 from tests import forked
 from tests.certificates import Certificates
 from tests.cli.support import COPYCAT, complaints, copycat, finish, first_line, one_member, start, wait_until
@@ -181,12 +182,17 @@ class Oven:
     def __init__(self, *, warm_up_ms: int = 500, is_clean: bool = False) -> None: ...
 
 
-def test_the_flag_of_an_option_has_the_default_of_its_class_and_the_first_sentence_about_it() -> None:
-    warm_up = option(Oven, "warm_up_ms", metavar="MS", parse=int)
-    assert (warm_up.name, warm_up.default) == ("warm-up", 500)
+def test_the_flag_of_an_option_has_its_default_its_range_and_the_first_sentence_about_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setitem(RANGES, "warm_up_ms", Range(100, 2000, "ms"))
+    warm_up = option(Oven, "warm_up_ms")
+    assert (warm_up.name, warm_up.default, warm_up.metavar, warm_up.parse("2s")) == ("warm-up", 500, "MS", 2000)
+    with pytest.raises(ValueError, match="'99' is not a whole number of ms from 100 to 2000"):
+        warm_up.parse("99")
     assert warm_up.help == "time until it is hot, or until the --door-opens (500 ms); longer: more bread"
 
-    usual = option(Oven, "warm_up_ms", metavar="MS", usual="a minute")
+    usual = option(Oven, "warm_up_ms", usual="a minute")
     assert (usual.default, usual.help[:60]) == (None, "time until it is hot, or until the --door-opens (a minute); ")
 
     clean = option(Oven, "is_clean")
