@@ -159,9 +159,10 @@ canaries: $(STAMP)
 chaos: $(STAMP)
 	@$(BIN)/copycat chaos $(ARGS)
 
-# A server that is killed at, or fails in, each system call on its way to the disk in turn. Some minutes; needs strace.
+# Each system call fails in turn: of a server on its way to the disk, and of processes that share a directory. Half an
+# hour; needs strace and libseccomp.
 calls: $(STAMP)
-	@$(BIN)/python -m pytest -q tests/process/test_crash_at_calls.py --every-call $(ARGS)
+	@$(BIN)/python -m pytest -q tests/process/test_crash_at_calls.py tests/process/test_short_of.py --every-call $(ARGS)
 
 clean:
 	@rm -rf $(VENV) .set-up.log build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis .fuzz .search .import_linter_cache .coverage htmlcov
