@@ -28,7 +28,7 @@ from tests.test_project import logged_lines, unlogged
 PARTS = [
     *("RaftServer.belonging", "RaftServer.desk", "Transaction.__init__", "Team.__init__", "View.__init__"),
     *("DistributedLock.__aenter__", "DistributedLock.__aexit__", "Method.check", "DistributedLock.release"),
-    *("ResourceContext.turns", "ResourceContext.__init__", "Claimant.by_token"),
+    *("ResourceContext.turns", "ResourceContext.__init__"),
 ]
 """What no page and no docstring speaks of: parts of a running server, which have other names now; how Copycat makes
 what it hands to programs; an `async with` that only ever raised an error, as it does still; and the arguments of a
