@@ -33,10 +33,12 @@ def without_last_record(files: dict[str, bytes]) -> dict[str, bytes]:
 @pytest.mark.parametrize("all_stop", [False, True], ids=["one runs on", "all stop"])
 @pytest.mark.parametrize("loss", ["an older copy", "a rotten last record"])
 @pytest.mark.parametrize("role", ["leader", "follower"])
+@pytest.mark.parametrize("seconds", [0.0, NOTED_SECONDS], ids=["at once", "later"])
 def test_no_acknowledged_write_is_lost_with_what_one_member_has_lost(
-    role: str, loss: str, all_stop: bool, seed: int
+    seconds: float, role: str, loss: str, all_stop: bool, seed: int
 ) -> None:
-    """It and a member that was down have the majority, and both lack the write. The third one has it."""
+    """It and a member that was down have the majority, and both lack the write. The third one has it. If the loser
+    stops at once, the third one has not heard, or not written down, that the loser had it."""
 
     async def scenario(cluster: SimulatedCluster) -> int | None:
         leader = await cluster.elected()
@@ -48,7 +50,7 @@ def test_no_acknowledged_write_is_lost_with_what_one_member_has_lost(
         files = cluster.nodes[loser].copy()
         cluster.crash(absent)
         await values.put("x", 2)
-        await asyncio.sleep(NOTED_SECONDS)
+        await asyncio.sleep(seconds)
         cluster.crash(loser)
         if loss == "a rotten last record":
             files = without_last_record(cluster.nodes[loser].copy())
@@ -141,3 +143,49 @@ def test_a_client_stays_out_of_the_cluster_that_forms_when_all_disks_are_new(ope
             await values.put("x", 2, timeout=10)
 
     simulate(scenario, late="c", options={"observer": None})
+
+
+@pytest.mark.parametrize("arguments", ["name the others", "name no other"])
+@pytest.mark.parametrize(("elections", "starts"), [(0, 0), (2, 0), (0, 3)], ids=["same term", "earlier", "later"])
+def test_a_copy_from_when_a_member_was_alone_stops_and_disturbs_no_other(
+    elections: int, starts: int, arguments: str
+) -> None:
+    """elections: in the cluster, meanwhile. starts: of the copy, while no other member reaches it."""
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        values = await numbers(cluster, "writer")
+        files = cluster.nodes["a"].copy()
+        for name in "bc":
+            cluster.join(name)
+            await asyncio.sleep(5)
+        await values.put("x", 2)
+        cluster.put_back("a", files)
+        await cluster.elected()
+        for _ in range(elections):
+            cluster.crash(leader := cluster.leader())
+            cluster.start(leader)
+            await asyncio.sleep(4)
+        mend = cluster.partition(["a"], ["b", "c", "writer"], refusing=True)
+        for _ in range(starts):
+            cluster.start("a")
+            await asyncio.sleep(1)
+            cluster.crash("a")
+        mend()
+        await asyncio.sleep(3)
+        term = cluster.term("b")
+        if arguments == "name the others":
+            cluster.members += [cluster.nodes[name].member for name in "bc"]
+        cluster.partition(["newcomer"], ["b", "c"], refusing=True)
+
+        cluster.start("a")
+        if arguments == "name the others":
+            with pytest.raises(CopycatError, match="refused"):
+                await cluster.client("newcomer", timeout=3)
+        await asyncio.sleep(5)
+
+        assert "an older copy, from before" in str(cluster.nodes["a"].failure)
+        assert cluster.term("b") == term
+        cluster.problems.clear()  # that one
+        assert await (await numbers(cluster, "reader")).get("x") == 2
+
+    simulate(scenario, members=1, options={"observer": None})
