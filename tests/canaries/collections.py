@@ -91,7 +91,7 @@ COLLECTIONS: tuple[Canary, ...] = (
     ),
     Canary(
         name="The pages of a copy are taken for those of one moment",
-        module="copycat.collections.mirror",
+        module="copycat.collections.watching",
         before="await self._lay_over(fresh, timeout)",
         after="await self._feed.skip(timeout)",
         danger="a copy lacks what was written while it was read, until somebody writes it again",

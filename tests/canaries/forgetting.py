@@ -2,6 +2,16 @@
 
 from tests.canaries.canary import Canary
 
+HASTE = Canary(
+    name="A member that has just started elects a shorter log than one that is there",
+    module="copycat.raft.core.raft",
+    before="return max([own, *self.announced.values()]) if self.now < self.defers_until else own",
+    after="return own",
+    danger="a leader that lost its last write elects a member that lacks it, too",
+    judges=("5",),
+)
+"""The second guard against older copies: while it stands, most mistakes in the first have no consequences."""
+
 FORGETTING = (
     Canary(
         name="An older copy of a log counts like the whole",
@@ -11,6 +21,7 @@ FORGETTING = (
         danger="a member that was put back elects one that lacks acknowledged writes",
         judges=("4", "5", "6", "11", "25", "26"),
         simulation="losses",
+        also=HASTE,
     ),
     Canary(
         name="A leader that stood still says alone that a session has ended",

@@ -159,4 +159,20 @@ LATER: tuple[Canary, ...] = (
         danger="what falls to a process that has left is done by nobody",
         judges=("20",),
     ),
+    Canary(
+        name="Of the items that a transaction has done together, only the first is",
+        module="copycat.coordination.queue_machine",
+        before="for token in tokens:",
+        after="for token in tokens[:1]:",
+        danger="work is done again whose effects were to come once",
+        judges=("15",),
+    ),
+    Canary(
+        name="The listeners of a queue are missing from a snapshot",
+        module="copycat.coordination.queue_machine",
+        before='section("audience", self._audience.snapshot()),',
+        after="",
+        danger="no operator hears of an item that was set aside",
+        judges=("6", "10", "27", "28", "30"),
+    ),
 )

@@ -157,7 +157,8 @@ class MemberSteps(Trace):
 def rot_last_record(cluster: SimulatedCluster, name: str) -> None:
     """Flip a bit of what was written last, which then looks like a write that was torn."""
     disk = cluster.nodes[name].disk
-    for path in sorted((f"{name}/{each}" for each in disk.list(name) if each.endswith(".log")), reverse=True):
+    files = disk.list(name) if disk.exists(name) else []
+    for path in sorted((f"{name}/{each}" for each in files if each.endswith(".log")), reverse=True):
         end = len(disk.contents(path).rstrip(b"\0"))
         if end > SEGMENT_HEADER_BYTES:
             disk.flip_bit(path, end - 1, bit=3)

@@ -13,11 +13,14 @@ import time
 from dataclasses import asdict, dataclass
 
 from tests.canaries.canary import SOURCE, Canary, let_in
+from tests.canaries.forgetting import HASTE
 from tests.canaries.registry import CANARIES
 
 
-def _new(name: str, module: str, before: str, after: str, danger: str) -> Canary:
-    return Canary(name=name, module=f"copycat.raft.{module}", before=before, after=after, danger=danger, judges=())
+def _new(name: str, module: str, before: str, after: str, danger: str, also: Canary | None = None) -> Canary:
+    return Canary(
+        name=name, module=f"copycat.raft.{module}", before=before, after=after, danger=danger, judges=(), also=also
+    )
 
 
 CORE = (
@@ -65,6 +68,7 @@ DIRECTORIES = (
         'return raft.durable_index < acknowledged.match_index and raft.role.name != "passive"',
         "return False",
         "an older copy counts for what it does not have",
+        HASTE,
     ),
     _new(
         "A member may forget a term",
@@ -94,13 +98,7 @@ DIRECTORIES = (
         "if raft.term < 0:",
         "an older copy of the leader elects a member that lacks acknowledged writes",
     ),
-    _new(
-        "A member that has just started elects a shorter log than one that is there",
-        "core.raft",
-        "return max([own, *self.announced.values()]) if self.now < self.defers_until else own",
-        "return own",
-        "a leader that lost its last write elects a member that lacks it, too",
-    ),
+    HASTE,
     _new(
         "Half of the voters suffice while it is not certain who votes",
         "core.leader",
