@@ -22,6 +22,7 @@ from math import inf
 from typing import Any, ClassVar, Concatenate, Final, Generic, NamedTuple, ParamSpec, TypeVar
 
 from copycat.errors import ConfigurationError
+from copycat.util.first_guesses import deprecated
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -185,6 +186,7 @@ class Buildable:
     """Gives a class its `builder()`: `X.builder(*arguments).set(option=value).build()`."""
 
     @classmethod
+    @deprecated("call the class with keyword arguments")
     def builder(cls: type[T], *arguments: Any) -> Builder[T]:
         """A builder that will call this class with `arguments` and the options set."""
         return Builder(cls, *arguments)
