@@ -9,7 +9,7 @@ from copycat.cli.command import SettingError, quiet, resources_of
 from copycat.errors import ConnectError, DirectoryInUseError, ForeignDirectoryError
 from copycat.io.storage.disk import OsDisk
 from copycat.io.storage.locks import holder_of
-from copycat.io.storage.storage import LOCK_FILE
+from copycat.io.storage.storage import LOCK_FILE, explain
 from copycat.io.transport.transport import Accept, Connection, FrameHandler, Server, Transport, TransportStatistics
 from copycat.io.transport.unix import UnixTransport
 from copycat.opening import open
@@ -75,7 +75,11 @@ async def sharing(
 
 def _require_data(directory: str) -> None:
     """An empty directory may become one of Copycat's."""
-    if not os.path.exists(f"{directory}/{LOCK_FILE}") and os.listdir(directory):
+    try:
+        is_other = not os.path.exists(f"{directory}/{LOCK_FILE}") and os.listdir(directory)
+    except OSError as error:
+        raise explain(directory, error) from error
+    if is_other:
         raise SettingError(f"{directory} holds no data of Copycat: name the directory that your programs open")
 
 
@@ -83,10 +87,14 @@ def holder_of_shared(directory: str, beyond: Transport) -> tuple[tuple[Member, .
     """Find the servers of a directory, as `servers_of` does. Raises ConnectError when no process has it open,
     or the one that has does not share it."""
     lock = f"{directory}/{LOCK_FILE}"
-    holder = holder_of(lock)
+    try:
+        holder = holder_of(lock)
+        notes = [] if holder is None else read_notes(OsDisk(), lock)
+    except OSError as error:
+        raise explain(directory, error) from error
     if holder is None:
         raise ConnectError(f"no process has {directory} open; to see what is in it: copycat inspect {directory}")
-    if not any(note.startswith(SHARED_ON) for note in read_notes(OsDisk(), lock)):
+    if not any(note.startswith(SHARED_ON) for note in notes):
         raise ConnectError(f"{directory} is in use by {holder}, which does not share it: name its address instead")
     return _way(directory, beyond)
 
