@@ -2,6 +2,7 @@
 
 import gc
 import os
+import signal
 import socket
 import threading
 import time
@@ -36,7 +37,7 @@ from copycat.errors import (
 )
 from copycat.io.transport.tap import Tap
 from copycat.raft.client import engine, loan
-from copycat.raft.client.loan import Call, Loan
+from copycat.raft.client.loan import Loan, PreparedCall
 from copycat.resource import PersistenceMode, StateMachine, command, query
 from copycat.testing.processes import free_ports
 from tests.blocking.interrupts import interrupted_at
@@ -108,7 +109,7 @@ def made(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The calls that got their result on their own thread."""
     names, make = list[str](), Loan.make
 
-    def noting(lent: Loan, call: Call) -> bool:
+    def noting(lent: Loan, call: PreparedCall) -> bool:
         if is_made := make(lent, call):
             names.append(call.what)
         return is_made
@@ -456,3 +457,42 @@ def test_closing_after_a_signal_at_any_line_frees_the_locks_at_once(
         assert total - before in ((len(results),) if closes == "the handler" else (0, 1))
         if not is_interrupted:
             break
+
+
+alarms: list[bool] = []
+
+
+@dataclass
+class Alarming:
+    """Has a signal come while it is decoded, as long as there are `alarms`."""
+
+    number: int
+
+    def __post_init__(self) -> None:
+        if alarms:
+            signal.raise_signal(signal.SIGUSR1)
+
+
+class TimeIsUpError(Exception):
+    """As Celery's SoftTimeLimitExceeded."""
+
+
+@pytest.mark.parametrize("is_command", [False, True], ids=["reading", "writing"])
+def test_what_a_signal_handler_raises_in_the_serializer_is_not_taken_for_a_bad_value(
+    place: Place, is_command: bool
+) -> None:
+    def give_up(*_: object) -> None:
+        alarms.clear()
+        raise TimeIsUpError
+
+    cc, value = place.open(), Alarming(1)
+    values = cc.create("values", DistributedMap[str, Alarming])
+    values.put("one", value)
+    lent(cc)
+    before = signal.signal(signal.SIGUSR1, give_up)
+    alarms.append(True)
+    try:
+        with pytest.raises(TimeIsUpError):
+            values.put("one", value) if is_command else values.get("one")
+    finally:
+        signal.signal(signal.SIGUSR1, before)

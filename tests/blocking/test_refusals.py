@@ -110,9 +110,9 @@ def test_no_handle_leaves_its_process(cc: blocking.Copycat, copy: Callable[[obje
 
 @pytest.mark.parametrize(("module", "name"), [(threading, "get_ident"), (queue, "SimpleQueue")])
 def test_patched_threads_are_refused(monkeypatch: pytest.MonkeyPatch, module: ModuleType, name: str) -> None:
-    monkeypatch.setattr(module, name, type(name, (), {"__module__": "gevent.some"}))
+    monkeypatch.setattr(module, name, type(name, (), {"__module__": "eventlet.some"}))
 
-    with pytest.raises(UsageError, match=rf"gevent has patched {name} .*patch_all\(thread=False, queue=False\)"):
+    with pytest.raises(UsageError, match=rf"eventlet has patched {name} .*use gevent with monkey.patch_all\(\)"):
         blocking.open()
 
 

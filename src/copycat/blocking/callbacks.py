@@ -7,14 +7,13 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
-from queue import SimpleQueue
 from types import TracebackType
 from typing import Any, Final, Generic, Self, TypeVar
 
 from copycat.errors import ClosedError
 from copycat.util import listeners, tasks
 from copycat.util.first_guesses import formerly
-from copycat.util.loop_thread import Gate, OwnThread
+from copycat.util.loop_thread import Gate, Mailbox, OwnThread, has_greenlets
 
 _log = logging.getLogger(__name__)
 
@@ -29,9 +28,12 @@ class Callbacks:
     """The thread that calls, one callback after the other, in the order of what there was to hear."""
 
     def __init__(self) -> None:
-        self._calls: SimpleQueue[Callable[[], object] | None] = SimpleQueue()
+        self._calls: Mailbox[Callable[[], object] | None] = Mailbox()
         self._thread: threading.Thread | None = None  # from the first call on
         self._is_late = False
+        if has_greenlets():  # callbacks use the program's sockets and queues, so this is one, next to the others
+            self._thread = threading.Thread(target=self._work, name="copycat-listeners", daemon=True)
+            self._thread.start()
 
     def call(self, callback: Callable[..., object], *arguments: Any) -> None:
         """Have `callback` called soon. For the loop alone."""

@@ -1,17 +1,24 @@
-"""Threads of Copycat's own, and the event loop that runs in one."""
+"""Threads of Copycat's own, and the event loop that runs in one.
+
+Where gevent has patched `threading`, the program's threads are greenlets, which take turns. Copycat's own are still
+real, so that a busy greenlet costs no session. Greenlets wait for them at a `Gate` or a `Mailbox`, and others run
+meanwhile.
+"""
 
 import asyncio
 import atexit
 import os
+import sys
 import threading
 import time
 import weakref
+from _queue import Empty, SimpleQueue  # which gevent leaves as they are
 from collections.abc import Callable, Coroutine
-from concurrent.futures import Executor, Future
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final, Generic, ParamSpec, TypeVar
 
 from copycat.errors import ClosedError, ForkedError, ThreadError
 from copycat.util.open_files import make_room
@@ -39,6 +46,77 @@ LOOP_FILES: Final = 8
 _returning: set[int] = set()  # identifiers of the program's threads; the system gives them again and again
 
 
+def has_greenlets() -> bool:
+    """Whether gevent has made greenlets of the program's threads."""
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and bool(monkey.is_module_patched("threading"))
+
+
+def unpatched(module: str, name: str) -> Any:
+    """Return what a module that is loaded has by this name, or had before gevent patched it."""
+    monkey = sys.modules.get("gevent.monkey")
+    return getattr(sys.modules[module], name) if monkey is None else monkey.get_original(module, name)
+
+
+def _hub() -> Any:
+    """The scheduler of this thread's greenlets; None if it has none, or this is the scheduler, which cannot wait."""
+    if not has_greenlets():
+        return None
+    hub = sys.modules["gevent._hub_local"].get_hub_if_exists()
+    return None if hub is sys.modules["gevent"].getcurrent() else hub
+
+
+class Greenlets(Executor):
+    """Makes a greenlet for each job, on the thread that makes this. Any thread may submit. For gevent only."""
+
+    def __init__(self) -> None:
+        self._gevent = sys.modules["gevent"]
+        self._loop = self._gevent.get_hub().loop
+        self._running: set[Gate] = set()
+
+    def submit(self, job: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        """Begin a job."""
+        done, work = _as_future(partial(job, *args, **kwargs))
+        ended = Gate()
+
+        def live() -> None:
+            work()
+            self._running.discard(ended)
+            ended.open()
+
+        self._running.add(ended)
+        self._loop.run_callback_threadsafe(self._gevent.spawn, live)
+        return done
+
+    def shutdown(self, *_: object, **__: object) -> None:
+        """Wait for the jobs that have begun."""
+        for ended in list(self._running):
+            ended.wait()
+
+
+class _GreenWaiter:
+    """Like a lock that is taken: a greenlet waits for it, and any thread releases it."""
+
+    def __init__(self, hub: Any) -> None:
+        self._loop = hub.loop
+        self._released = sys.modules["gevent.event"].Event()
+
+    def acquire(self, *, timeout: float) -> bool:
+        with self._loop.async_() as watcher:
+            watcher.start(bool)  # or the scheduler, which knows of nothing that could happen, gives up
+            return bool(self._released.wait(None if timeout < 0 else timeout))
+
+    def release(self) -> None:
+        with suppress(ValueError):  # its thread has ended
+            self._loop.run_callback_threadsafe(self._released.set)
+
+
+def _taken_lock() -> "threading.Lock":
+    lock: threading.Lock = unpatched("_thread", "allocate_lock")()
+    lock.acquire()
+    return lock
+
+
 class Gate:
     """Closed until a thread opens it, and then open forever: for threads that Ctrl-C may interrupt.
 
@@ -52,7 +130,7 @@ class Gate:
         """process_id: this process, for those who have asked already: the system takes a microsecond to say."""
         self.is_open = False
         self._process_id = os.getpid() if process_id is None else process_id
-        self._waiters: list[threading.Lock] = []
+        self._waiters: list[threading.Lock | _GreenWaiter] = []
 
     def wait(self, seconds: float | None = None) -> bool:
         """Wait until it is open, so long at most; None: as long as it takes. The result is whether it is.
@@ -64,8 +142,7 @@ class Gate:
                 f"process {os.getpid()} would wait for what happens in its parent {self._process_id} only: open "
                 "Copycat in each worker, after the fork"
             )
-        waiter = threading.Lock()
-        waiter.acquire()
+        waiter = _taken_lock() if (hub := _hub()) is None else _GreenWaiter(hub)
         self._waiters.append(waiter)
         try:  # `open` knows of this waiter from here on
             timeout = -1 if seconds is None else min(max(0, seconds), threading.TIMEOUT_MAX)
@@ -79,6 +156,36 @@ class Gate:
             self.is_open = True
             for waiter in self._waiters.copy():
                 waiter.release()
+
+
+class Mailbox(Generic[T]):
+    """A queue without a limit. Any thread puts, and one thread or greenlet gets."""
+
+    def __init__(self) -> None:
+        self._items: SimpleQueue[T] = SimpleQueue()
+        self._filled: Gate | None = None  # at which a greenlet waits
+
+    def put(self, item: T) -> None:
+        """Put an item after the others."""
+        self._items.put(item)
+        if (filled := self._filled) is not None:
+            filled.open()
+
+    def empty(self) -> bool:
+        """Whether `get` would wait."""
+        return self._items.empty()
+
+    def get(self, timeout: float | None = None) -> T:
+        """Take the first item; wait for one so many seconds, None: no limit. Raises queue.Empty."""
+        if _hub() is None:
+            return self._items.get(timeout=timeout)
+        until = None if timeout is None else time.monotonic() + timeout
+        while True:
+            filled = self._filled = Gate()
+            with suppress(Empty):
+                return self._items.get_nowait()
+            if not filled.wait(None if until is None else until - time.monotonic()):
+                return self._items.get_nowait()
 
 
 class OwnThread(threading.Thread):
@@ -97,6 +204,8 @@ class OwnThread(threading.Thread):
         super().__init__(target=work, name=name, daemon=True)
         self.end = end
         self.stands_still = False
+        self._ended: Gate | None = None  # of one that was started past gevent
+        self.greenlets: Greenlets | None = None  # of the program, for such a one
 
     def start(self) -> None:
         """Start it. Raises RuntimeError when there are no more threads, or no memory for this one's first step.
@@ -104,6 +213,8 @@ class OwnThread(threading.Thread):
         Python would wait forever for a thread that ends before that step. Such a thread drops the function that it was
         to call, and that tells. Only these two private names of `threading` lead there.
         """
+        if has_greenlets():
+            return self._start_past_gevent()
         started = getattr(self, "_started", None)
         if not isinstance(started, threading.Event) or not hasattr(self, "_bootstrap"):
             return super().start()
@@ -124,11 +235,49 @@ class OwnThread(threading.Thread):
             own.pop("_bootstrap", None)
             del vars(started)["wait"]
 
+    def _start_past_gevent(self) -> None:
+        """`threading` would start a greenlet. So this thread is started without it, and enters itself in its list."""
+        running: dict[int, threading.Thread] = vars(threading)["_active"]
+        begun, ended = Gate(), Gate()
+        self.greenlets = getattr(threading.current_thread(), "greenlets", None) or Greenlets()
+
+        def live() -> None:
+            ident = threading.get_ident()
+            vars(self).update(_ident=ident, _native_id=threading.get_native_id())
+            running[ident] = self
+            begun.open()
+            try:
+                self.run()
+            finally:
+                if (hub := _hub()) is not None:
+                    hub.destroy(destroy_loop=True)
+                del running[ident]
+                ended.open()
+
+        unpatched("_thread", "start_new_thread")(live, ())
+        self._ended = ended
+        begun.wait()
+
+    def join(self, timeout: float | None = None) -> None:
+        """Wait for its end, so many seconds at most; None: no limit."""
+        if self._ended is None:
+            super().join(timeout)
+        elif self._ended.wait(timeout):
+            pauses = Backoff(0.0001, 0.01)
+            while self.is_alive():
+                pauses.block()
+
+    def is_alive(self) -> bool:
+        """Whether it was started, and has not ended."""
+        if self._ended is None:
+            return super().is_alive()
+        # Its greenlets are cleared away after its last line, and the process crashes if the interpreter ends meanwhile.
+        return not self._ended.is_open or os.path.exists(f"/proc/self/task/{self.native_id}")
+
     def stand_still(self) -> None:
         """Stand still in this thread: go no further, and leave everything as it is. Waiting for a lock does not need
         Python."""
-        lock = threading.Lock()
-        lock.acquire()
+        lock = _taken_lock()
         self.stands_still = True
         lock.acquire()
 
@@ -157,36 +306,46 @@ def _end_all() -> None:
 atexit.register(_end_all)
 
 
-def on_own_thread(job: Callable[[], T], name: str) -> "asyncio.Future[T]":
+def on_own_thread(job: Callable[[], T], name: str, *, starts_process: bool = False) -> "asyncio.Future[T]":
     """Begin `job` on a thread called `name`. The future has what comes of it; cancelling that stops nothing.
 
     For jobs that must not wait for those of the application. The default executor of a loop, behind `asyncio.to_thread`
     and `loop.getaddrinfo`, has few threads. A program may keep all of them busy for any time, and lose its connections
     because a job of ours waits behind them.
+
+    starts_process: the job uses `subprocess`, which gevent allows only to the greenlets of the program.
     """
-    return asyncio.get_running_loop().run_in_executor(_ThreadEach(name), job)
+    greenlets = getattr(threading.current_thread(), "greenlets", None) if starts_process else None
+    return asyncio.get_running_loop().run_in_executor(greenlets or _ThreadEach(name), job)
 
 
-class _ThreadEach(Executor):
-    """Makes a thread for each job."""
+class _ThreadEach(ThreadPoolExecutor):
+    """Makes a thread for each job. It has no pool, but loops take no other class for their default."""
 
     def __init__(self, name: str) -> None:
+        super().__init__(1)
         self._name = name
 
     def submit(self, job: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        done: Future[T] = Future()
-        done.set_running_or_notify_cancel()
-
-        def work() -> None:
-            try:
-                result = job(*args, **kwargs)
-            except BaseException as error:  # it belongs to who waits
-                done.set_exception(error)
-            else:
-                done.set_result(result)
-
+        done, work = _as_future(partial(job, *args, **kwargs))
         OwnThread(work, self._name).start()
         return done
+
+
+def _as_future(job: Callable[[], T]) -> tuple[Future[T], Callable[[], None]]:
+    """Make a future that cannot be cancelled, and what does the job and gives it the outcome."""
+    done: Future[T] = Future()
+    done.set_running_or_notify_cancel()
+
+    def work() -> None:
+        try:
+            result = job()
+        except BaseException as error:  # it belongs to who waits
+            done.set_exception(error)
+        else:
+            done.set_result(result)
+
+    return done, work
 
 
 class Context:
@@ -232,6 +391,11 @@ class Context:
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
     """A loop of uvloop's where that is installed, else asyncio's own. Raises OSError when there are no more files."""
+    if has_greenlets():  # this loop waits by gevent, so that the locks of gevent work on its thread
+        make_room(LOOP_FILES)
+        green = kept_awake(asyncio.SelectorEventLoop())
+        green.set_default_executor(_ThreadEach("copycat-job"))
+        return green
     try:
         import uvloop
     except ImportError:
@@ -296,6 +460,9 @@ class LoopThread:
 
         Raises OSError or RuntimeError, and leaves nothing, when there are no more files or threads.
         """
+        if has_greenlets():
+            self._start_past_gevent()
+            return
         loop = new_event_loop()  # here, where a failure finds its caller
         self._ended = Future()
         thread = _Thread(partial(self._work, loop, self._ended), self._name, self._leave)
@@ -308,6 +475,25 @@ class LoopThread:
             loop.call_soon_threadsafe(loop.stop)
             raise
         self._loop, self._thread = loop, thread
+
+    def _start_past_gevent(self) -> None:
+        """Make the loop on its thread: gevent ties a selector to the one that makes it."""
+        made: Mailbox[asyncio.AbstractEventLoop | Exception] = Mailbox()
+
+        def work() -> None:
+            try:
+                made.put(loop := new_event_loop())
+            except Exception as error:
+                made.put(error)
+            else:
+                self._work(loop, self._ended)
+
+        self._ended = Future()
+        thread = _Thread(work, self._name, self._leave)
+        thread.start()
+        if isinstance(found := made.get(), Exception):
+            raise found
+        self._loop, self._thread = found, thread
 
     async def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Run `work` there and wait for it here; cancelling the wait cancels the work.

@@ -22,6 +22,7 @@ from copycat.errors import ProtocolError, TransportError
 from copycat.io.transport.connection import FramedConnection, describe_error
 from copycat.io.transport.frame import encode_echo, encode_frame
 from copycat.io.transport.tls import TlsLayer
+from copycat.util.loop_thread import unpatched
 from copycat.util.open_files import forget, kept_from_children
 
 READ_BYTES: Final = 64 * 1024
@@ -54,7 +55,7 @@ class Tap:
         with ExitStack() as files:
             self._number = _opened(files, lambda: os.dup(theirs.fileno()))  # the loop closes its own when it likes
             self._bell = _opened(files, lambda: os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC))
-            self._watch = files.enter_context(select.epoll())
+            self._watch = files.enter_context(unpatched("select", "epoll")())
             self._socket = _socket.socket(fileno=self._number)
             files.callback(self._socket.detach)
             self._socket.setblocking(False)
@@ -184,6 +185,6 @@ class Tap:
 
 def _opened(files: ExitStack, opening: Callable[[], int]) -> int:
     descriptor = kept_from_children(opening)
-    files.callback(os.close, descriptor)
+    files.callback(unpatched("os", "close"), descriptor)
     files.callback(forget, descriptor)
     return descriptor

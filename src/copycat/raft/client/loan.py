@@ -17,7 +17,7 @@ A signal handler may stop a thread at any line, for any time. Three rules make t
   has carried. The loop then dials again, and sends the call again.
 """
 
-from _thread import allocate_lock, get_ident
+import threading
 from asyncio import Future
 from collections.abc import Callable, Generator
 from time import monotonic
@@ -27,6 +27,7 @@ from copycat.io.transport.connection import WHOLE_BYTES
 from copycat.io.transport.tap import Tap
 from copycat.raft.client.in_flight import HEADER_BYTES_MAX, LentSession, Resolved
 from copycat.raft.client.submitter import resolve
+from copycat.util.loop_thread import unpatched
 
 WAIT_SECONDS: Final = 0.025
 """So long a thread waits for an answer itself. For a call that takes longer, the way through the loop costs nothing."""
@@ -35,7 +36,7 @@ OPERATION_BYTES_MAX: Final = WHOLE_BYTES - HEADER_BYTES_MAX
 """A larger one leaves in parts."""
 
 
-class Call:
+class PreparedCall:
     """One command, or a query with its `consistency`, that has not started yet. Otherwise as `CopycatFuture`.
 
     seconds: until it gives up; None: never. began: when it was called, by `time.monotonic`. future: what the loop has
@@ -88,7 +89,7 @@ class Call:
         finally:
             self.error = None  # or the two would keep each other
 
-    def __await__(self) -> Generator["Call", None, Any]:
+    def __await__(self) -> Generator["PreparedCall", None, Any]:
         """Have the thread that runs the coroutine make the call."""
         yield self
         return self.result()
@@ -118,9 +119,11 @@ class Loan:
     def __init__(self, session: LentSession, tap: Tap, on_news: Callable[[], object]) -> None:
         self._session = session
         self._tap = tap
-        self._users: dict[None, tuple[int, Call]] = {}  # the one thread that has it, and its call
-        self._lock = allocate_lock()
-        self._sent: tuple[Call, int, int] | None = None  # unanswered, with the sequence and the request before it
+        self._users: dict[None, tuple[int, PreparedCall]] = {}  # the one thread that has it, and its call
+        self._lock = unpatched("_thread", "allocate_lock")()
+        self._sent: tuple[PreparedCall, int, int] | None = (
+            None  # unanswered, with the sequence and the request before it
+        )
         self._frames: list[bytes] = []  # that have arrived, and are for the loop
         self._is_torn = False  # a thread has begun to write or to read, and has not finished
         self._is_left = False  # and will not before the loop has done something for it
@@ -136,12 +139,12 @@ class Loan:
         """Whether no thread has it just now."""
         return not self._users
 
-    def make(self, call: Call) -> bool:
+    def make(self, call: PreparedCall) -> bool:
         """Make a call, and give it its result. False leaves it to the loop, and it may have been sent.
 
         After False the loop is to `end` the loan. After an error, too, and this thread is to call `give_back`.
         """
-        user = get_ident(), call
+        user = threading.get_ident(), call
         if len(call.operation) > OPERATION_BYTES_MAX or self._users.setdefault(None, user) is not user:
             return False
         results = self._receive(call) if self._send(call) else None
@@ -151,13 +154,13 @@ class Loan:
         resolve(Resolved([call], results, call.consistency is None))
         return True
 
-    def give_back(self, call: Call) -> None:
+    def give_back(self, call: PreparedCall) -> None:
         """The thread that makes this call was interrupted, and looks at the connection no more."""
         if (user := self._users.get(None)) is not None and user[1] is call:
             self.leave()
             del self._users[None]
 
-    def _send(self, call: Call) -> bool:
+    def _send(self, call: PreparedCall) -> bool:
         session, tap = self._session, self._tap
         with self._lock:
             if self._is_over or self._is_torn or self._sent is not None:  # or about to be
@@ -169,7 +172,7 @@ class Loan:
             self._is_torn = False
         return not tap.is_stuck
 
-    def _receive(self, call: Call) -> list[Any] | None:
+    def _receive(self, call: PreparedCall) -> list[Any] | None:
         session, tap = self._session, self._tap
         seconds = WAIT_SECONDS if call.seconds is None or call.seconds > WAIT_SECONDS else call.seconds
         while tap.wait(seconds):
@@ -197,12 +200,12 @@ class Loan:
     def leave(self) -> None:
         """Note that this thread is about to wait for the loop. If it has the loan, a signal handler runs on it."""
         user = self._users.get(None)
-        if user is not None and user[0] == get_ident() and self._lock.locked():
+        if user is not None and user[0] == threading.get_ident() and self._lock.locked():
             self._is_left = True
 
     # -- on the loop ---------------------------------------------------------------------------------------------------
 
-    def end(self, patience: float) -> tuple[LentSession, Call | None]:
+    def end(self, patience: float) -> tuple[LentSession, PreparedCall | None]:
         """Take the connection back. Returns the numbers with which the session continues, and the call that is to get
         the next of them, because it may have been sent.
 
