@@ -203,7 +203,7 @@ def test_a_worker_acknowledges_a_task_before_it_gets_the_next(connect: Connect) 
         hub.call_soon(acknowledge)
 
     kombu.Consumer(connection, [queue], on_message=do).consume()
-    while connection.transport._arrived.qsize() < 3:
+    while connection.transport._arrived._items.qsize() < 3:
         pass
     connection.register_with_event_loop(hub)
     while len(happened) < 6:

@@ -18,7 +18,7 @@ from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from functools import cache, partial
 from math import inf
-from queue import Empty, SimpleQueue
+from queue import Empty
 from time import monotonic
 from typing import Any, Final
 from uuid import uuid4
@@ -46,6 +46,7 @@ from copycat.errors import (
     UnknownResourceError,
 )
 from copycat.plugins import PATIENCE_SECONDS, Location, Parts, in_time
+from copycat.util.loop_thread import Mailbox
 
 _log = logging.getLogger(__name__)
 
@@ -538,7 +539,7 @@ class CopycatTransport(virtual.Transport):
         self.lifetimes: dict[str, float | None] = {}  # of the messages of each queue that was declared, in seconds
         self.priorities: dict[str, int] = {}  # the highest of each
         self.transient: set[str] = set()  # those that go with their last reader
-        self._arrived: SimpleQueue[Arrived | CopycatError] = SimpleQueue()
+        self._arrived: Mailbox[Arrived | CopycatError] = Mailbox()
         self._bell: tuple[int, int] | None = None  # a pipe
 
     def driver_version(self) -> str:

@@ -17,6 +17,7 @@ import asyncio
 import logging
 import pickle
 import re
+import threading
 import time
 from asyncio import gather
 from collections import Counter
@@ -24,7 +25,6 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from math import inf
-from threading import local
 from types import SimpleNamespace
 from typing import Any, Final, Self, TypeVar
 from uuid import uuid4
@@ -506,7 +506,7 @@ class CacheLock:
         self.sleep = _checked("sleep", sleep)
         self.blocking = blocking
         self.blocking_timeout = _checked("blocking_timeout", blocking_timeout)
-        self.local: Any = local() if thread_local else SimpleNamespace()  # has `token`, and `until` when it is held
+        self.local: Any = threading.local() if thread_local else SimpleNamespace()  # has `token` and `until` when held
 
     @property
     def _locks(self) -> DistributedMap[str, str]:

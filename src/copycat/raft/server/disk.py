@@ -27,7 +27,6 @@ Source: docs/decisions/0008-flushing-beside-the-loop.md; protocol §1.5, §1.9; 
 import asyncio
 import logging
 import os
-import queue
 import sys
 import threading
 from collections import deque
@@ -44,7 +43,7 @@ from copycat.io.storage.memory import MemoryLog
 from copycat.io.storage.storage import GIBIBYTE, MEBIBYTE, Storage, StorageLevel, spare_bytes
 from copycat.raft.core.events import Event, FaultCleared, Flushed, RoomChanged
 from copycat.util.clock import Clock
-from copycat.util.loop_thread import OwnThread
+from copycat.util.loop_thread import Mailbox, OwnThread
 from copycat.util.statistics import Histogram
 from copycat.util.waiting import call_at_beat
 
@@ -85,7 +84,7 @@ class DiskThread:
 
     def __init__(self, name: str, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._jobs: queue.SimpleQueue[tuple[Job, Done] | None] = queue.SimpleQueue()
+        self._jobs: Mailbox[tuple[Job, Done] | None] = Mailbox()
         self._thread = OwnThread(self._work, name, partial(self._jobs.put, None))
         self._thread.start()
 
