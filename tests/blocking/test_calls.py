@@ -2,6 +2,8 @@
 
 import asyncio
 import inspect
+import subprocess
+import sys
 import threading
 from asyncio import Future
 from concurrent.futures import ThreadPoolExecutor
@@ -250,3 +252,13 @@ def test_eight_threads_count_together(users: DistributedMap[str, int]) -> None:
         list(threads.map(count, range(8)))
 
     assert users.get("count") == 200
+
+
+# -- what is loaded ----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("name", "unused"), [("DistributedMap", "coordination"), ("DistributedLock", "collections")])
+def test_a_program_loads_only_the_resources_that_it_names(name: str, unused: str) -> None:
+    program = f"import sys; from copycat.blocking import open, {name}; sys.exit('copycat.{unused}' in sys.modules)"
+
+    assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0

@@ -154,7 +154,7 @@ class Tap:
 
         This changes nothing, so it may also be called after `take_back`.
         """
-        either = select.poll()
+        either = select.poll()  # for each wait, because that of gevent belongs to its thread
         either.register(self._number, select.POLLIN)
         either.register(self._bell, select.POLLIN)
         return bool(either.poll(seconds * 1000))
