@@ -67,12 +67,17 @@ def say(words: object) -> None:
     os.write(1, f"{words}\n".encode())
 
 
+def count(counter: DistributedCounter) -> int:
+    """Count more than once: later calls are made by this thread itself."""
+    return max(counter.add() for _ in range(3))
+
+
 def work(directory: str) -> None:
     """Do each step that the test names, and say what came of it."""
     opened: list[blocking.Copycat] = []
     steps: dict[bytes, Callable[[], object]] = {
         b"open": lambda: opened.append(blocking.open(directory, shared=True, timeout=TIMEOUT_SECONDS)),
-        b"count": lambda: opened[0].create("count", DistributedCounter).add(),
+        b"count": lambda: count(opened[0].create("count", DistributedCounter)),
         b"lock": lambda: opened[0].create("lock", DistributedLock).try_lock(),
         b"close": lambda: opened.pop().close(),
     }

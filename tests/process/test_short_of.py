@@ -47,7 +47,7 @@ ROLES = ("holder", "guest", "keeper", "starter")
 """A holder has uvloop, if that is installed. A guest has not, and takes over on its way. A starter starts a keeper."""
 
 ERRORS = {
-    "EMFILE": "openat socket socketpair accept4 pipe2 epoll_create1 eventfd2 io_uring_setup",
+    "EMFILE": "openat socket socketpair accept4 pipe2 epoll_create1 eventfd2 io_uring_setup dup",
     "EAGAIN": "clone clone3 vfork execve connect",
     "ENOSPC": "pwrite64 ftruncate fsync fdatasync mkdirat rename renameat bind epoll_ctl",
     "ENOLCK": "flock",
@@ -116,8 +116,12 @@ class Needy:
         poll.register(calls, select.POLLIN)
         while poll.poll()[0][1] & select.POLLIN:
             with suppress(FileNotFoundError, InterruptedError):  # its thread has been ended, or interrupted
-                call, thread, _, number, _, _, first, *_ = CALL.unpack(fcntl.ioctl(calls, RECEIVE, bytes(CALL.size)))
+                call, thread, _, number, _, _, first, second, *_ = CALL.unpack(
+                    fcntl.ioctl(calls, RECEIVE, bytes(CALL.size))
+                )
                 name = short_of.seccomp().seccomp_syscall_resolve_num_arch(0, number).decode()
+                if name == "fcntl" and second in (fcntl.F_DUPFD, fcntl.F_DUPFD_CLOEXEC):
+                    name = "dup"
                 error = getattr(errno, self._shortage.error) if self._fails(name, thread, first) else 0
                 fcntl.ioctl(calls, SEND, ANSWER.pack(call, 0, -error, 0 if error else PASS))
         os.close(calls)
@@ -235,7 +239,8 @@ class Trial:
     async def _start(self) -> Needy:
         own, other = socket.socketpair()
         self._ends.enter_context(own)
-        calls = [ALL] if self._shortage.calls == ALL else [*self._shortage.calls.split(), "execve"]
+        calls = self._shortage.calls.replace("dup", "dup fcntl").split()
+        calls += ["execve"] * (calls != [ALL])  # after which they are another program's
         request = {"role": self._role, "directory": str(self._data), "calls": calls}
         with other, (self._directory / "errors").open("w") as errors:
             socket.send_fds(self._forker, [json.dumps(request).encode()], [other.fileno(), errors.fileno()])
