@@ -180,7 +180,7 @@ class KeeperProgram:
         Raises nothing: without a keeper, the holder stays, and the log says why.
         """
         try:
-            problem = await on_own_thread(self._start, "copycat-keeper")
+            problem = await on_own_thread(self._start, "copycat-keeper", starts_process=True)
         except Exception as error:  # whatever this process is short of
             problem = str(error) or type(error).__name__
         if problem and problem != self._told:
