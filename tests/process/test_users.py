@@ -24,9 +24,11 @@ pytestmark = [
 SHOP, WEB, CELERY, STRANGER, ROOT = 54320, 54321, 54322, 54323, 0
 
 PROGRAM = """
-import os, sys, tempfile
+import io, os, sys, tempfile
+from contextlib import redirect_stderr, redirect_stdout
 from copycat import blocking
 from copycat.blocking import DistributedCounter, DistributedLock
+from copycat.cli.main import main
 from copycat.shared import keeper
 
 def open(directory=sys.argv[1], **options):
@@ -40,9 +42,14 @@ def lock():
     global held
     held = cc.create("lock", DistributedLock).lock()
 
+def shell(words):
+    with redirect_stderr(io.StringIO()) as said, redirect_stdout(said):
+        main(words)
+    return " ".join(said.getvalue().split())
+
 with tempfile.TemporaryDirectory() as own:  # loads everything: root may have Python for itself
-    import grp, encodings.utf_8
-    open(own), count(), lock(), cc.close()
+    import grp
+    open(own), count(), lock(), shell(["status", own]), shell(["get", "map", "key", "--members", own]), cc.close()
 user, *groups = map(int, sys.argv[2:])
 os.setgroups(groups), os.setgid(user), os.setuid(user), os.umask(0o077)
 for line in sys.stdin:
@@ -143,6 +150,8 @@ def test_a_third_user_is_refused(data: Path, start: Start) -> None:
     assert stranger.do(SHARE).startswith(f"ConfigurationError: user {STRANGER} is not in group {SHOP}")
     for opening in ("open()", f"open(group={STRANGER})"):
         assert stranger.do(opening).endswith(f"or add this user to its group, {SHOP}")
+    for command in (["status", str(data)], ["get", "map", "key", "--members", str(data)]):
+        assert stranger.do(f"shell({command})").endswith(f"or add this user to its group, {SHOP}")
     for name in os.listdir(data):
         assert stranger.do(f"os.stat('{data}/{name}')").startswith("PermissionError")
 
