@@ -256,7 +256,7 @@ async def restore(scene: Scene, backup: str) -> None:
     (line,) = re.findall(r"^copycat (restore monday\.backup .+)$", page, re.MULTILINE)
     for name in scene.members:
         directory = f"restored/{name}"
-        meant = {"monday.backup": backup, "a": name, "/var/lib/copycat": directory}
+        meant = {"monday.backup": backup, "a": name, "restored/a": directory}
         words = [meant.get(word, word) for word in line.split()]
         assert words[words.index("--data") + 1] == directory, "the page names another directory"
         await scene.type([*words[:-1], scene.addresses])
