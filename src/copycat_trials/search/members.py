@@ -130,8 +130,9 @@ class MemberSteps(Trace):
             self._emptied[name] = Invariants()
         else:
             cluster.crash(name)
-            self._emptied.get(name, cluster.invariants).forget(name)
-            rot_last_record(cluster, name)
+            if name not in self._emptied:  # else there is nothing left to lose
+                cluster.invariants.forget(name)
+                rot_last_record(cluster, name)
         self.ends = max(self.ends, loop.now + LASTS[kind])
         loop.call_at_true(loop.now + LASTS[kind], mend)
 
@@ -157,8 +158,7 @@ class MemberSteps(Trace):
 def rot_last_record(cluster: SimulatedCluster, name: str) -> None:
     """Flip a bit of what was written last, which then looks like a write that was torn."""
     disk = cluster.nodes[name].disk
-    files = disk.list(name) if disk.exists(name) else []
-    for path in sorted((f"{name}/{each}" for each in files if each.endswith(".log")), reverse=True):
+    for path in sorted((f"{name}/{each}" for each in disk.list(name) if each.endswith(".log")), reverse=True):
         end = len(disk.contents(path).rstrip(b"\0"))
         if end > SEGMENT_HEADER_BYTES:
             disk.flip_bit(path, end - 1, bit=3)
