@@ -31,7 +31,7 @@ class Returning:
         """An entry of this resource is written by this session, and is to return unless a guard had to be held for it.
 
         operation_id: of the command that puts back what went with a session: it takes its number, and a list of the
-            keys that do not return.
+            keys that do not return. Its result is how many are back, or -1 if it is to be sent again for more.
         """
         self._session_id = self._session_id or session_id
         _, others = self._resources.setdefault(target, (operation_id, {}))
@@ -67,6 +67,9 @@ class Returning:
                 return  # the next session asks again
             case RetryableError():
                 get_running_loop().call_later(PAUSE_SECONDS, self._ask, owed)
+                return
+            case None if asked.result() < 0:  # very many return a part at a time
+                self._ask(owed)
                 return
             case None:
                 _log.info("%s entries of resource %s are back, which went with a session", asked.result(), owed[0])
