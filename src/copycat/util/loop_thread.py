@@ -137,16 +137,23 @@ class Gate:
 
         Raises ForkedError in a child of the process that made it, where no thread opens it.
         """
-        if not self.is_open and os.getpid() != self._process_id:
+        if self.is_open:
+            return True
+        if os.getpid() != self._process_id:
             raise ForkedError(
                 f"process {os.getpid()} would wait for what happens in its parent {self._process_id} only: open "
                 "Copycat in each worker, after the fork"
             )
-        waiter = _taken_lock() if (hub := _hub()) is None else _GreenWaiter(hub)
+        waiter: threading.Lock | _GreenWaiter
+        if "gevent.monkey" in sys.modules:
+            waiter = _taken_lock() if (hub := _hub()) is None else _GreenWaiter(hub)
+        else:  # the same, and quicker
+            waiter = threading.Lock()
+            waiter.acquire()
         self._waiters.append(waiter)
         try:  # `open` knows of this waiter from here on
             timeout = -1 if seconds is None else min(max(0, seconds), threading.TIMEOUT_MAX)
-            return self.is_open or waiter.acquire(timeout=timeout)
+            return self.is_open or waiter.acquire(timeout=timeout)  # type: ignore[redundant-expr]  # another thread
         finally:
             self._waiters.remove(waiter)
 

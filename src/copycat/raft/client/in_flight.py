@@ -373,7 +373,7 @@ class Queries:
 
     def __init__(self, backoff: Backoff, bytes_max: int = ENTRY_BYTES_MAX) -> None:
         self._bytes_max = bytes_max
-        self._groups: deque[QueryGroup] = deque()
+        self.groups: deque[QueryGroup] = deque()  # in the order of calls
         self._growing: QueryGroup | None = None  # the last one, until it is sent
         self.to_send: list[QueryGroup] = []
         self._later: list[QueryGroup] = []  # servers asked to come back at `retry_at`
@@ -401,7 +401,7 @@ class Queries:
         group = self._growing
         if group is None or group.consistency != consistency:
             group = self._growing = QueryGroup(consistency)
-            self._groups.append(group)
+            self.groups.append(group)
             self.to_send.append(group)
         group.sequence = sequence
         group.operations.append(operation)
@@ -437,7 +437,7 @@ class Queries:
         """Leave so many in the group. Returns another with the rest, after it."""
         rest = QueryGroup(group.consistency, group.sequence, group.operations[count:], group.tokens[count:])
         del group.operations[count:], group.tokens[count:]
-        self._groups.insert(self._groups.index(group) + 1, rest)
+        self.groups.insert(self.groups.index(group) + 1, rest)
         return rest
 
     def _frame(self, group: QueryGroup, session: int, floor: int) -> bytes:
@@ -471,8 +471,8 @@ class Queries:
         floor: the highest index of what was shown, events apart.
         """
         released = []
-        while self._groups and self._groups[0].answer is not None:
-            group = self._groups[0]
+        while self.groups and self.groups[0].answer is not None:
+            group = self.groups[0]
             index, event_index, results = group.answer or (0, 0, [])
             if index < floor or (index < events.shown and not group.is_overtaken):
                 group.is_overtaken = index >= floor
@@ -481,7 +481,7 @@ class Queries:
             if events.wait_for(event_index, now):
                 break
             floor = max(floor, index)
-            self._groups.popleft()
+            self.groups.popleft()
             released.append(Resolved(group.tokens, results, are_commands=False))
         return released, floor
 
@@ -499,7 +499,7 @@ class Queries:
             self._split(group)
             return None
         if reason in (Reason.MALFORMED, Reason.TOO_LARGE):
-            self._groups.remove(group)
+            self.groups.remove(group)
             return QueriesRefused(group.tokens, reason, detail)
         if reason is Reason.OVERLOADED:
             self._later.append(group)
@@ -521,12 +521,12 @@ class Queries:
     def send_again(self) -> None:
         """Everything unanswered is to be sent again: it may be lost."""
         self._asked.clear()
-        self.to_send = [group for group in self._groups if group.answer is None]
+        self.to_send = [group for group in self.groups if group.answer is None]
         self._later, self.retry_at = [], inf
 
     def forget_sequences(self) -> None:
         """The session ended: its commands are no longer something to wait for."""
-        for group in self._groups:
+        for group in self.groups:
             group.sequence = 0
             if group.answer is not None:
                 index, _, results = group.answer
@@ -538,7 +538,7 @@ class Queries:
 
         Servers that wait for one of them, which was sent and taken back, are asked again.
         """
-        for group in self._groups:
+        for group in self.groups:
             fewer = bisect_right(sequences, group.sequence)
             group.sequence -= fewer
             if fewer and self._asked.get(group.request) is group:
@@ -547,17 +547,17 @@ class Queries:
 
     def waiting(self) -> Iterator[list[Token]]:
         """The tokens of everything not released, in the order of calls."""
-        return (group.tokens for group in self._groups)
+        return (group.tokens for group in self.groups)
 
     def operations(self) -> Iterator[bytes]:
         """Everything not released, in the order of calls."""
-        return (operation for group in self._groups for operation in group.operations)
+        return (operation for group in self.groups for operation in group.operations)
 
     def drop(self, is_done: Callable[[Token], bool]) -> None:
         """Forget groups whose queries are all done, so that later ones need not wait for their answers."""
-        gone = [group for group in self._groups if all(map(is_done, group.tokens))]
+        gone = [group for group in self.groups if all(map(is_done, group.tokens))]
         for group in gone:
-            self._groups.remove(group)
+            self.groups.remove(group)
             if group is self._growing:
                 self._growing = None
             self._asked.pop(group.request, None)
@@ -567,8 +567,8 @@ class Queries:
 
     def take_all(self) -> list[Token]:
         """Forget every query; returns their tokens."""
-        tokens = [token for group in self._groups for token in group.tokens]
-        self._groups.clear()
+        tokens = [token for group in self.groups for token in group.tokens]
+        self.groups.clear()
         self._growing = None
         self.send_again()
         return tokens

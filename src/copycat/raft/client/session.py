@@ -612,7 +612,7 @@ class ClientSession:
     @property
     def is_busy(self) -> bool:
         """Whether a call has no result yet."""
-        return bool(self._in_flight or self._operations) or any(self.queries.waiting())
+        return bool(self._in_flight or self._operations or self.queries.groups)
 
     def lend(self) -> LentSession | None:
         """Let a thread make calls until `take_back`; None unless the session stands, with nothing under way."""
