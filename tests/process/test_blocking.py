@@ -1,15 +1,20 @@
-"""A program of threads ends at once, by itself or by Ctrl-C, and nothing stays held that it held."""
+"""A program of threads ends at once, by itself or by Ctrl-C, and nothing stays held that it held. Programs that
+count under kills and signals have each increment counted once."""
 
+import os
+import re
 import signal
 import subprocess
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 from copycat import blocking
-from copycat.blocking import DistributedLock
+from copycat.blocking import DistributedCounter, DistributedLock
+from copycat.io.storage.locks import LOCK_FILE, holder_of
 from tests.cli.support import complaints
 
 pytestmark = pytest.mark.process
@@ -107,3 +112,68 @@ def test_of_programs_that_end_in_order_each_has_ended_its_work_before_the_next_b
     words = [line.split()[1] for line in diary.read_text().splitlines()]
     assert words == ["begins", "ends"] * (len(words) // 2)
     assert errors == ["", ""]
+
+
+COUNTING = """
+import os, signal, sys
+from copycat import blocking
+
+class Alarm(Exception): ...
+
+def ring(*_):
+    if is_adding:
+        raise Alarm
+
+is_adding, counted = False, os.open("counted", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
+signal.signal(signal.SIGALRM, ring)
+with blocking.open("data", shared=True, session_timeout=600, timeout=600) as cc:
+    counter, number = cc.create("counter", blocking.DistributedCounter), 0
+    signal.setitimer(signal.ITIMER_REAL, 0.5, 0.5)
+    while number < int(sys.argv[1]):
+        try:
+            is_adding = True
+            number = counter.add()
+            is_adding = False
+            os.write(counted, b"%d\\n" % number)
+        except Alarm:
+            is_adding = False
+            os.write(counted, b"0\\n")
+    signal.setitimer(signal.ITIMER_REAL, 0)
+"""
+PROCESSES, INCREMENTS, KILLS = 8, 2000, 3
+
+
+@pytest.mark.long
+@pytest.mark.skipif(sys.platform != "linux", reason="elsewhere a holder that has ended may seem to hold still")
+def test_each_increment_is_counted_once_though_holders_are_killed_and_calls_interrupted(tmp_path: Path) -> None:
+    def start() -> subprocess.Popen[bytes]:
+        return subprocess.Popen([sys.executable, "-c", COUNTING, str(INCREMENTS)], cwd=tmp_path)
+
+    def counted() -> list[int]:
+        return [*map(int, (tmp_path / "counted").read_bytes().split())]
+
+    (tmp_path / "counted").touch()
+    started, killed = [start() for _ in range(PROCESSES)], set[int]()
+    try:
+        for kill in range(1, KILLS + 1):
+            while max(counted(), default=0) < INCREMENTS * kill // (KILLS + 1):
+                assert any(each.poll() is None for each in started)
+                time.sleep(0.02)
+            if holder := re.match(r"pid (\d+)", holder_of(str(tmp_path / "data" / LOCK_FILE)) or ""):
+                with suppress(ProcessLookupError):  # it has ended by itself
+                    os.kill(int(holder[1]), signal.SIGKILL)
+                killed.add(int(holder[1]))
+                if any(each.pid == int(holder[1]) for each in started):
+                    started.append(start())
+        assert {each.wait() for each in started if each.pid not in killed} == {0}
+    finally:
+        for each in started:
+            each.kill()
+            each.wait()
+    numbers = [each for each in counted() if each]
+    unknown = counted().count(0) + len(killed)  # each may have been applied, or not
+    with blocking.open(tmp_path / "data", shared=True) as cc:
+        total = cc.create("counter", DistributedCounter).get()
+
+    assert len(set(numbers)) == len(numbers)
+    assert INCREMENTS <= max(numbers) <= total <= len(numbers) + unknown

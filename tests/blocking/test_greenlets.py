@@ -1,0 +1,138 @@
+"""Under gevent, calls let other greenlets run: in a program, in gunicorn's workers, and in Celery's pool."""
+
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from http.client import HTTPConnection
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+
+from copycat import blocking
+from copycat.testing.processes import clean_environment, free_ports
+from tests.certificates import Certificates
+
+pytestmark = [pytest.mark.process, pytest.mark.skipif(find_spec("gevent") is None, reason="gevent is not installed")]
+
+PROGRAM = str(Path(__file__).with_name("greenlets.py"))
+ALL = ("counting", "waiting", "interrupted", "listening", "busy")
+OF_LINUX = ("directly",) if sys.platform == "linux" else ()
+
+
+def holds(patched: str, place: str, *parts: str) -> None:
+    command = [sys.executable, PROGRAM, patched, place, *parts]
+    done = subprocess.run(command, capture_output=True, text=True, env=clean_environment(), check=False)
+
+    assert (done.returncode, done.stdout.split()) == (0, list(parts)), done.stderr
+    assert "Traceback" not in done.stderr
+
+
+@pytest.mark.parametrize("patched", ["first", pytest.param("later", marks=pytest.mark.long)])
+def test_greenlets_hold_a_directory_and_then_use_its_keeper(patched: str, tmp_path: Path) -> None:
+    holds(patched, f"copycat://{tmp_path}", *ALL, "kept", *OF_LINUX, "waiting")
+
+
+@pytest.mark.parametrize(("patched", "parts"), [("first", ALL), ("later", ALL), ("sockets", ("counting", "busy"))])
+def test_greenlets_use_a_server_by_its_name_and_with_tls(patched: str, parts: tuple[str, ...], tmp_path: Path) -> None:
+    certificates, (port,) = Certificates(tmp_path), free_ports(1)
+    with blocking.open(id="a", members=f"a=127.0.0.1:{port}", tls=certificates.member("a")):
+        holds(patched, f"copycat://localhost:{port}?tls={certificates.user('ann')}", *parts, *OF_LINUX)
+
+
+# -- frameworks --------------------------------------------------------------------------------------------------------
+
+MEETING = """
+from pathlib import Path
+from copycat import blocking
+from copycat.plugins import Location
+
+PLACE = f"copycat://{Path(__file__).parent}/data"
+location = Location(PLACE, {"timeout": 150}, setting="PLACE")
+
+def meet():
+    '''Returns only when all are in here at once.'''
+    present = location.handle("present", blocking.DistributedCounter)
+    number = present.add()
+    present.wait_for(lambda count: count >= 10, timeout=150)
+    return number
+"""
+WEB = """
+def app(environ, start_response):
+    start_response("200 OK", [])
+    return [b"%d" % meet()]
+"""
+TASKS = """
+from celery import Celery
+import copycat.celery
+app = Celery("meeting", broker=PLACE, backend=PLACE)
+task = app.task(name="meet")(meet)
+
+@app.task(name="all")
+def gather():
+    return [each.get(timeout=150, disable_sync_subtasks=False) for each in [task.delay() for _ in range(10)]]
+
+if __name__ == "__main__":
+    print(sorted(gather.delay().get(timeout=150)))
+"""
+
+
+@contextmanager
+def running(folder: Path, text: str, *arguments: str, files: tuple[int, ...] = ()) -> Iterator[None]:
+    (folder / "meeting.py").write_text(MEETING + text, encoding="utf-8")
+    environment = {**clean_environment(), "PYTHONPATH": str(folder)}
+    command = [sys.executable, "-m", *arguments]
+    with subprocess.Popen(
+        command, cwd=folder, env=environment, stderr=subprocess.PIPE, text=True, pass_fds=files
+    ) as it:
+        try:
+            yield
+        finally:
+            it.terminate()
+            try:
+                said = it.communicate(timeout=60)[1]
+            finally:
+                it.kill()
+    assert (it.returncode, "Traceback" in said) == (0, False), said
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("more", [(), ("--preload",)], ids=["as usual", "preloaded"])
+def test_a_worker_of_gunicorn_serves_requests_while_others_wait(more: tuple[str, ...], tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port, number = listener.getsockname()[1], listener.fileno()
+
+        def ask(_: int) -> int:
+            connection = HTTPConnection("127.0.0.1", port, timeout=150)
+            try:
+                connection.request("GET", "/")
+                return int(connection.getresponse().read())
+            finally:
+                connection.close()
+
+        options = (
+            "--worker-class",
+            "gevent",
+            "--bind",
+            f"fd://{number}",
+            "--timeout",
+            "0",
+            "--no-control-socket",
+            *more,
+        )
+        with (
+            running(tmp_path, WEB, "gunicorn", *options, "meeting:app", files=(number,)),
+            ThreadPoolExecutor(10) as all_,
+        ):
+            assert sorted(all_.map(ask, range(10))) == list(range(1, 11))
+
+
+@pytest.mark.long
+def test_the_pool_of_celery_does_tasks_while_others_wait(tmp_path: Path) -> None:
+    with running(tmp_path, TASKS, "celery", "--app", "meeting", "worker", "--pool", "gevent", "--concurrency", "20"):
+        sent = subprocess.run([sys.executable, "meeting.py"], cwd=tmp_path, capture_output=True, text=True, check=False)
+
+        assert sent.stdout.strip() == str(list(range(1, 11))), sent.stderr
