@@ -52,6 +52,13 @@ REFUSAL_TEXT_MAX = 1000
 DELAY_SECONDS = 0.1
 """So long what is sent next may wait for what is under way: little for a session, and much for an event loop."""
 
+HURRIED_DELAY_SECONDS = 0.025
+"""The same while small frames pass large ones, because each call of their senders waits so long; on a long link a
+third of its own delay."""
+
+DRAIN_TRIPS, DRAIN_SHARE = 10, 0.7
+"""After so many round trips in a hurry, and PAUSE_SECONDS at least, one is made with so much of what fills the link."""
+
 BYTES_MIN, BYTES_FIRST, BYTES_MAX = 16 << 10, 64 << 10, 4 << 20
 
 MARK_BYTES, MARK_BYTES_MAX = 16 << 10, 64 << 10
@@ -71,14 +78,18 @@ class Window:
     and the other side echoes each as soon as it has read so far. The time that takes tells how fast the link is. From
     then on only so much is sent ahead as it carries in a moment, besides what it needs to be busy all the time.
 
+    The link's own delay may have been measured while the other direction was full, or the other side busy. A window
+    that is always full would never show that. So while small frames wait for it, it is drained now and then.
+
     Source: S. Shalunov and others, "Low Extra Delay Background Transport (LEDBAT)", RFC 6817, has the same aim.
 
     Sizes are in bytes, times in seconds. size: how much may be under way. heard: how much the other side has read so
-    far. round_trip: how long the latest mark took.
+    far. round_trip: how long the latest mark took. is_passed: to be set when a small frame goes before large ones.
     """
 
     __slots__ = (
-        "_alone", "_echoed_at", "_interval", "_marked", "_marks", "_number", "_written", "heard", "round_trip", "size",
+        "_alone", "_drain_at", "_drained", "_echoed_at", "_hurried_until", "_interval", "_marked", "_marks", "_number",
+        "_written", "heard", "is_passed", "round_trip", "size",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -90,7 +101,10 @@ class Window:
         self._marks: deque[tuple[int, int, int, float]] = deque()  # number, written, under way and when
         self._number = 0
         self._echoed_at = -inf
-        self._alone = inf  # how long a mark took when nothing else was under way
+        self._alone = inf  # how long a mark took when nothing else was under way; or less, if one did since
+        self.is_passed = False
+        self._hurried_until = self._drain_at = -inf
+        self._drained = -1  # `_written` when that was done last
 
     @property
     def is_open(self) -> bool:
@@ -131,11 +145,22 @@ class Window:
             each, written, under_way, since = marks.popleft()
         self.heard, self._echoed_at = written, now
         self.round_trip = took = max(now - since, 1e-6)
-        if under_way < 2 * MARK_BYTES:
+        if took < (1 + DRAIN_SHARE) / 2 * self._alone:
+            self._drain_at = now  # the link may be shorter still
+        if under_way < 2 * MARK_BYTES or took < self._alone:
             self._alone = took
-        allowed = min(self._alone, took) + DELAY_SECONDS
+        if self.is_passed:
+            self.is_passed, self._hurried_until = False, now + PAUSE_SECONDS
+        is_hurried = now < self._hurried_until
+        delay = min(max(HURRIED_DELAY_SECONDS, self._alone / 3), DELAY_SECONDS) if is_hurried else DELAY_SECONDS
+        allowed = self._alone + delay
         carried = int(under_way * allowed / took)  # in the time that is allowed
-        if took > allowed and under_way >= MARK_BYTES:
+        if written <= self._drained:
+            return  # it says nothing about the window as it is now
+        if is_hurried and now >= self._drain_at and self._alone > HURRIED_DELAY_SECONDS:
+            self._drain_at, self._drained = now + max(PAUSE_SECONDS, DRAIN_TRIPS * allowed), self._written
+            self._resize(max(BYTES_MIN, int(DRAIN_SHARE * min(self.size, self.size * self._alone / took))))
+        elif took > allowed and under_way >= MARK_BYTES:
             self._resize(max(BYTES_MIN, min(self.size, carried)))
         elif 2 * under_way >= self.size:  # else it only says that little was sent
             self._resize(min(max(self.size, carried), 2 * self.size, BYTES_MAX))
@@ -688,9 +713,10 @@ class FairQueue:
         self.lines: OrderedDict[Hashable, SenderLine] = OrderedDict()
         self._connection = connection
         self._in_parts: FramedConnection | None = None
+        self._window: Window | None = None
         self._share, self._whole_bytes, self._ahead_max = SHARE_BYTES, inf, AHEAD_BYTES_MAX
         if isinstance(connection, FramedConnection) and connection.window is not None:
-            self._in_parts = connection
+            self._in_parts, self._window = connection, connection.window
             self._share = self._whole_bytes = self._ahead_max = WHOLE_BYTES
         self.together = min(together, self._share)
         self._begun: SenderLine | None = None  # whose first frame is leaving in parts
@@ -710,6 +736,8 @@ class FairQueue:
         connection, size = self._connection, sum(map(len, frames))
         line = self.lines.get(sender)
         if line is None:
+            if self.lines and size <= AHEAD_BYTES and self._window is not None:
+                self._window.is_passed = True
             if connection.writable:
                 if size <= self._share or (len(frames) == 1 and size <= self._whole_bytes):
                     connection.send_many(frames)
