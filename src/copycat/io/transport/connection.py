@@ -334,22 +334,10 @@ class FramedConnection(asyncio.Protocol):
         if self._transport is not None and not self.is_closed:
             self._transport.resume_reading()
 
-    def resume_after(self, frames: list[bytes]) -> None:
-        """Hand over frames that a `Tap` has read, and read on."""
-        if not self.is_closed:
-            self._hand_over(frames)
-            self.resume_reading()
-
     @property
     def carrier(self) -> asyncio.Transport | None:
         """The transport that takes its bytes; None when there is none any more."""
         return self._transport
-
-    @property
-    def is_idle(self) -> bool:
-        """Whether it stands, with nothing under way in either direction."""
-        is_awaited = self.window is not None and self.window.is_awaited
-        return self.is_established and not (self.is_closed or self.buffered_bytes or self.is_receiving or is_awaited)
 
     def close(self) -> None:
         if self.is_closed:
@@ -436,7 +424,7 @@ class FramedConnection(asyncio.Protocol):
             self._take_marks()
         if frames:
             group.frames_in += len(frames)
-            self._hand_over(frames)
+            self.hand_over(frames)
 
     def _take_marks(self) -> None:
         decoder, window = self.decoder, self.window
@@ -555,9 +543,10 @@ class FramedConnection(asyncio.Protocol):
             self._deliver = self._handler
             held, self._held = self._held, []
             if held:
-                self._hand_over(held)
+                self.hand_over(held)
 
-    def _hand_over(self, frames: list[bytes]) -> None:
+    def hand_over(self, frames: list[bytes]) -> None:
+        """Give frames that have arrived to the present stage."""
         try:
             self._deliver(self, frames)
         except ProtocolError as error:

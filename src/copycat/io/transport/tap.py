@@ -69,7 +69,9 @@ class Tap:
     @property
     def may_open(self) -> bool:
         """Whether the connection is idle, and the last thread has noticed `take_back`."""
-        return self._connection.is_idle and not self.is_in_use()
+        connection, window = self._connection, self._connection.window
+        is_moving = connection.buffered_bytes or connection.is_receiving or (window is not None and window.is_awaited)
+        return not (connection.is_closed or is_moving or self.is_in_use())
 
     def open(self, on_news: Callable[[], object]) -> None:
         """Leave the connection to threads. on_news: called when the loop needs it back, because
@@ -100,8 +102,13 @@ class Tap:
             self._below.write(self._unwritten)
         self._unwritten = b""
         if frames:  # not now, when the loop may be in the middle of a call
-            self._loop.call_soon(self._connection.resume_after, frames)
+            self._loop.call_soon(self._resume_after, frames)
         else:
+            self._connection.resume_reading()
+
+    def _resume_after(self, frames: list[bytes]) -> None:
+        if not self._connection.is_closed:
+            self._connection.hand_over(frames)
             self._connection.resume_reading()
 
     def cut(self, why: str) -> None:
