@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import count
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
@@ -36,7 +36,7 @@ from copycat.errors import (
     QueryTimeoutError,
 )
 from copycat.io.transport.tap import Tap
-from copycat.raft.client import engine, loan
+from copycat.raft.client import connections, engine, loan
 from copycat.raft.client.loan import Loan, PreparedCall
 from copycat.resource import PersistenceMode, StateMachine, command, query
 from copycat.testing.processes import free_ports
@@ -47,6 +47,7 @@ pytestmark = pytest.mark.skipif(not hasattr(os, "eventfd"), reason="threads talk
 
 PATIENCE_SECONDS = 150.0
 LONG: Any = {"session_timeout": 600.0, "timeout": PATIENCE_SECONDS}
+LINES_MIN = 100  # more than a thread runs for a call through the loop
 WAYS = ["directory", "tcp", "tls"]
 
 
@@ -91,8 +92,10 @@ def place(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mo
     way = getattr(request, "param", "tcp")
     monkeypatch.setenv("COPYCAT_KEEPER", "0")
     monkeypatch.setattr(loan, "WAIT_SECONDS", PATIENCE_SECONDS)  # so that nothing depends on how quick the host is
-    monkeypatch.setattr(engine, "CROWDED_SECONDS", 0.0)
+    monkeypatch.setattr(engine, "REST_SECONDS", 0.0)
     monkeypatch.setattr(engine, "RECALL_SECONDS", PATIENCE_SECONDS)
+    monkeypatch.setattr(engine, "PATIENCE_SECONDS_MIN", 2 * PATIENCE_SECONDS)  # and no timer ends a loan
+    monkeypatch.setattr(connections, "SILENT_SECONDS", PATIENCE_SECONDS)
     if way == "directory":
         serve = join = partial(blocking.open, tmp_path / ("long" * 30), shared=True, resources=[Bank])
     else:
@@ -218,6 +221,21 @@ def test_what_the_socket_does_not_take_at_once_is_written_by_the_loop(place: Pla
     assert files.get("one") == value
 
 
+def test_nothing_is_lent_for_a_while_after_a_loan_that_did_not_pay(
+    place: Place, made: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cc = place.open()
+    counter = cc.create("counter", DistributedCounter)
+    lent(cc)
+    monkeypatch.setattr(engine, "REST_SECONDS", PATIENCE_SECONDS)
+    monkeypatch.setattr(engine, "REST_SECONDS_MAX", PATIENCE_SECONDS)
+    cc.create("counter", DistributedCounter)  # through the loop, which ends the loan
+    made.clear()
+
+    assert [counter.add() for _ in range(5)] == [1, 2, 3, 4, 5]
+    assert not made
+
+
 # -- order -------------------------------------------------------------------------------------------------------------
 
 
@@ -242,6 +260,20 @@ def test_the_events_of_a_write_have_come_when_it_returns(place: Place) -> None:
         lent(cc)
         users.put(str(number), number)
         assert heard[-1:] == [number]
+
+
+def test_a_session_that_is_lent_is_kept_alive_and_lent_again(place: Place, made: list[str]) -> None:
+    cc = place.open()
+    counter, client = cc.create("counter", DistributedCounter), cast("Any", cc._bridge._engine)
+    lent(cc)
+    first, keep_alive = client.loan, client.session.keep_alive
+    sent_at, keep_alive.due = keep_alive.sent_at, 0.0
+    cc._bridge.tell(partial(client._wake_at, cc._bridge._loop.time()))
+    while client.loan in (None, first) or cc._bridge.waiting:
+        time.sleep(0.001)
+
+    assert keep_alive.sent_at > sent_at
+    assert (counter.add(), made[-1]) == (1, "add on 'counter'")
 
 
 def test_events_come_while_no_thread_calls(place: Place) -> None:
@@ -389,8 +421,7 @@ def at_each_line(cc: blocking.Copycat, work: Callable[[], object], *handler: Cal
     """Do the work again and again, with a signal one line later each time."""
     for line in count():
         lent(cc)
-        if not interrupted_at(line, work, *handler):
-            assert line > 60
+        if not interrupted_at(line, work, *handler) and line > LINES_MIN:
             return
         yield
 

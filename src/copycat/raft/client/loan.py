@@ -99,7 +99,7 @@ class Loan:
     """The session and the connection of a client, from when its loop lends them until it takes them back.
 
     on_news: called on the loop when that needs them back; it is to call `end`.
-    was_used: whether a thread has sent a call. is_cut: whether `end` had to give up the connection.
+    is_cut: whether `end` had to give up the connection.
     """
 
     __slots__ = (
@@ -113,7 +113,6 @@ class Loan:
         "_tap",
         "_users",
         "is_cut",
-        "was_used",
     )
 
     def __init__(self, session: LentSession, tap: Tap, on_news: Callable[[], object]) -> None:
@@ -128,7 +127,7 @@ class Loan:
         self._is_torn = False  # a thread has begun to write or to read, and has not finished
         self._is_left = False  # and will not before the loop has done something for it
         self._is_over = False
-        self.was_used = self.is_cut = False
+        self.is_cut = False
         tap.is_in_use = self._users.__len__
         tap.open(on_news)
 
@@ -165,7 +164,7 @@ class Loan:
         with self._lock:
             if self._is_over or self._is_torn or self._sent is not None:  # or about to be
                 return False
-            self._is_torn = self.was_used = True
+            self._is_torn = True
             self._sent = call, session.sequence, session.request
             tap.begin_use()
             tap.write(session.frame(call.operation, call.consistency))
