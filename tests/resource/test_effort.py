@@ -29,7 +29,7 @@ from copycat.coordination import (
 from copycat.etcd.store import EtcdStore
 from copycat.raft.machine.snapshot import capture, restore
 from copycat.raft.protocol.entries import ItemKind
-from copycat.raft.protocol.wire import encode_operations
+from copycat.raft.protocol.wire import decode_results, encode_operations
 from copycat.resource import Audience, Derived, EventStream, Executor, Resource, StateMachine, command
 from copycat.resource.operations import CATALOG, CREATE, DELETE
 from tests.resource.harness import Replicas
@@ -246,3 +246,38 @@ def test_effort_grows_with_what_is_looked_at() -> None:
         return len([number for number in range(count) if number % 2])
 
     assert effort(lambda: look(MANY)) > effort(lambda: look(FEW)) + MANY // 2
+
+
+@pytest.mark.parametrize("kind", [each for each in SHIPPED if each is not EtcdStore])  # of which a cluster has one
+def test_the_operations_of_a_shipped_class_are_not_registered_again_for_each_resource(kind: Any) -> None:
+    log, machine = Log(kind, 0), kind.machine_class()
+    session = log.register()
+
+    def make(path: str) -> int:
+        return effort(lambda: log.write(session, CATALOG, CREATE, path, machine.type_name, machine.type_version, 1))
+
+    _, second, third = map(make, "abc")
+
+    assert third < 0.6 * second
+    _, *hosts = log.replicas[0].executor.machines.hosts.values()
+    assert {(host.version, id(host.table)) for host in hosts} == {(machine.latest_version, id(hosts[0].table))}
+
+
+@pytest.mark.parametrize("odd", [(b"\x01", 5, 0), (b"\x01", 0, 2), (b"\x01", False, 0), ("text", 0, 0), (b"\x01",)])
+@pytest.mark.parametrize("is_awaited", [False, True])
+def test_items_that_are_put_together_are_put_as_one_by_one(odd: tuple[Any, ...], is_awaited: bool) -> None:
+    puts = [(b"\x02", 0, 0)] * 3 + [odd, (b"\x03", 0, 0)]
+    states = []
+    for batches in ([puts], [[each] for each in puts]):
+        log = Log(DistributedQueue, 1)
+        (target,), session, sequence, results = log.targets, log.register(), 1, []
+        if is_awaited:
+            log.write(log.register(), target, claim_queue.CLAIM, 1, -1, 0, 1)
+        for batch in batches:
+            blob = encode_operations([[target, 0, queue_machine.PUT, *each] for each in batch])
+            outcome: Any = log.append(ItemKind.COMMANDS, session, sequence, 0, len(batch), blob)
+            results += decode_results(outcome.data)
+            sequence += len(batch)
+        states.append((results, list(log.replicas[0].machine(target).snapshot())))
+
+    assert states[0] == states[1]

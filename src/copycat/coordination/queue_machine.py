@@ -12,6 +12,9 @@ from heapq import heappop, heappush
 from itertools import chain, islice
 from typing import Any, Final, NamedTuple
 
+from msgspec import Struct
+from msgspec.structs import replace
+
 from copycat.coordination.claim_pool import PoolClaim, PoolMachine
 from copycat.coordination.claim_queue import DELETED, UNKNOWN_AGE
 from copycat.resource import (
@@ -74,9 +77,13 @@ WHY_MAX: Final = 500
 """Characters of a reason."""
 
 
-class QueueItem(NamedTuple):
+class QueueItem(Struct, gc=False):
     """Something that is to be done. attempts: how often it was taken. due: log time before which it may not be.
-    since: log time at which it was put, taken or returned, whichever was last; UNKNOWN_AGE before version 4."""
+    since: log time at which it was put, taken or returned, whichever was last; UNKNOWN_AGE before version 4.
+
+    Every change makes another, so that a snapshot is a copy of the dict. The collector passes over it: there may be
+    very many.
+    """
 
     value: bytes
     attempts: int = 0
@@ -119,7 +126,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=4, upgrades=1):
 
     def configure(self, executor: Executor) -> None:
         super().configure(executor)
-        executor.register_command(PUT, self._put)
+        executor.register_command(PUT, self._put, many=self._put_many)
         executor.register_command(DONE, self._done, check=self._check_done, needs=Right.LOCK, frees=True)
         executor.register_command(START, self._start, needs=Right.LOCK, frees=True)
         executor.register_command(WRITE, self._write, check=self._check_write)  # who has something to be done may lock
@@ -159,8 +166,8 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=4, upgrades=1):
     def snapshot(self) -> Iterator[Any]:
         """Yield the parts of a pool, and the items."""
         now = self._items.copy()
-        items = ((id_, *item[:3]) for id_, item in now.items())
-        dead = ((id_, *item[:3]) for id_, item in self._dead.copy().items())
+        items = ((id_, item.value, item.attempts, item.due) for id_, item in now.items())
+        dead = ((id_, item.value, item.attempts, item.due) for id_, item in self._dead.copy().items())
         times = ((id_, item.since) for id_, item in now.items() if item.since != UNKNOWN_AGE)
         return chain(
             super().snapshot(),
@@ -177,17 +184,17 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=4, upgrades=1):
     def restore(self, parts: Iterable[Any]) -> None:
         super().restore(parts)
         held = {claim.terms[2] for claim in self._held.values()}
-        self._ready += sorted(id_ for id_, item in self._items.items() if not item.due and id_ not in held)
+        self._ready += sorted([id_ for id_, item in self._items.items() if not item.due and id_ not in held])
         self._dead_ids += sorted(self._dead)
 
     def restore_section(self, name: str, part: list[Any]) -> None:
         if name in ("items", "dead"):
             items = self._items if name == "items" else self._dead
-            items.update((id_, QueueItem(*item)) for id_, *item in rows(part, 4))
+            items.update(zip(part[::4], map(QueueItem, part[1::4], part[2::4], part[3::4]), strict=True))
         elif name == "history":
+            items = self._items
             for id_, since in rows(part, 2):
-                value, attempts, due, _ = self._items[id_]
-                self._items[id_] = QueueItem(value, attempts, due, since)
+                items[id_].since = since
         elif name == "newest":
             (self._newest,) = part
         elif name == "reasons":
@@ -212,6 +219,19 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=4, upgrades=1):
         self._add(value, delay_ms)
         self._serve()
         return True
+
+    def _put_many(self, commit: Commit, operations: list[list[Any]], results: list[Any]) -> None:
+        """Plain puts, while no worker waits."""
+        if self._line:
+            return
+        items, ready, since = self._items, self._ready, self._now()
+        for index, (_, _, _, value, delay_ms, limit) in enumerate(operations, commit.index):
+            if value.__class__ is not bytes or not delay_ms.__class__ is limit.__class__ is int or delay_ms or limit:
+                break
+            id_ = self._newest = index if index > self._newest else self._newest + 1
+            items[id_] = QueueItem(value, 0, 0, since)
+            heappush(ready, id_)
+            results.append(True)
 
     def _add_one(self, commit: Commit, limit: int, *item: Any) -> bool | int:
         _check_marked(*item)
@@ -285,7 +305,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=4, upgrades=1):
         item = self._items.get(id_)
         if item is None:
             return  # cleared
-        self._items[id_] = item._replace(due=0)
+        self._items[id_] = replace(item, due=0)
         heappush(self._ready, id_)
         self._serve()
 
@@ -374,7 +394,9 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=4, upgrades=1):
         """Remove the items that wait; workers keep theirs."""
         held = {claim.terms[2] for claim in self._held.values()}
         size = self._size(commit)
-        kept = {id_: self._items[id_] for id_ in self._items if id_ in held} if held else {}
+        # Earlier versions keep the order that they had, which is in their snapshots.
+        places = sorted(held) if self._executor.version >= 4 else filter(held.__contains__, self._items if held else ())
+        kept = {id_: self._items[id_] for id_ in places}
         self._executor.let_go(self._items)
         self._items = kept
         self._executor.cancel_all(self._expire)
@@ -428,7 +450,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=4, upgrades=1):
         return dead
 
     def _set_aside(self, id_: int) -> None:
-        item = self._dead[id_] = self._items.pop(id_)._replace(since=UNKNOWN_AGE)
+        item = self._dead[id_] = replace(self._items.pop(id_), since=UNKNOWN_AGE)
         insort(self._dead_ids, id_)
         self._marks.stay(id_)
         why = self._reasons.get(id_, "")
@@ -475,9 +497,9 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=4, upgrades=1):
         page: list[Any] = []
         size, now = 0, self._executor.time
         for id_, last in islice(found, min(limit, PAGE_ITEMS_MAX)):
-            value, attempts, _, since = self._items[id_]
-            page += id_, value, attempts, UNKNOWN_AGE if since == UNKNOWN_AGE else now - since, last
-            size += len(value)
+            item = self._items[id_]
+            page += id_, item.value, item.attempts, UNKNOWN_AGE if item.since == UNKNOWN_AGE else now - item.since, last
+            size += len(item.value)
             if size >= PAGE_BYTES_MAX:
                 break
         return page
@@ -524,16 +546,16 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=4, upgrades=1):
         id_ = heappop(self._ready)
         claim.terms = (*claim.terms, id_)
         self._marks.rest(self._executor, id_)
-        value, attempts, due, _ = self._items[id_]
-        self._items[id_] = QueueItem(value, attempts + 1, due, self._now())
-        return [attempts + 1, lease_ms, value]
+        was = self._items[id_]
+        item = self._items[id_] = QueueItem(was.value, was.attempts + 1, was.due, self._now())
+        return [item.attempts, lease_ms, item.value]
 
     def _withdraw(self, commit: Commit, request: int) -> None:
         """Its worker never learnt that it was granted: that was no attempt."""
         claim = self._holdings.get(commit.session.id, {}).get((commit.session.id, commit.instance, request))
         if claim is not None:
             item = self._items[claim.terms[2]]
-            self._items[claim.terms[2]] = item._replace(attempts=item.attempts - 1)
+            self._items[claim.terms[2]] = replace(item, attempts=item.attempts - 1)
         super()._withdraw(commit, request)
 
     def _end_lease(self, token: int) -> None:
@@ -553,7 +575,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=4, upgrades=1):
             return
         if self._executor.version >= 4:
             self._marks.stay(id_)
-            self._items[id_] = item._replace(since=self._executor.time)
+            self._items[id_] = replace(item, since=self._executor.time)
         elif not self._marks.wait(self._executor, id_):
             self._remove(id_)
             return
