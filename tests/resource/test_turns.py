@@ -4,10 +4,12 @@ Nor do users see that only a part is done. Effort is counted in lines of Python 
 """
 
 import asyncio
+from random import Random
 from typing import Any
 
 import pytest
 
+from copycat import PersistenceMode
 from copycat.atomic import DistributedAtomicValue, DistributedCounter
 from copycat.collections import (
     DistributedCache,
@@ -26,10 +28,15 @@ from copycat.coordination import DistributedLock, DistributedQueue
 from copycat.coordination.claim_queue import CLAIM, RELEASE
 from copycat.coordination.queue_machine import DEAD
 from copycat.errors import LockTimeoutError
+from copycat.io.serializer import encode_key
+from copycat.raft.machine import timers
 from copycat.raft.machine.snapshot import capture, restore
 from copycat.raft.machine.timers import TIMERS_A_BLOCK, Remains
 from copycat.raft.protocol.levels import Level
-from tests.resource.harness import Replicas, connect
+from copycat.resource import entries
+from copycat.resource.entries import GONE_A_MILLISECOND, KEPT_MS, MORE, RETURNED_AT_ONCE
+from tests.coordination.support import turns
+from tests.resource.harness import Replicas, connect, local_client
 from tests.resource.test_effort import effort
 
 FEW, MANY = 2 * TIMERS_A_BLOCK, 20 * TIMERS_A_BLOCK
@@ -209,6 +216,152 @@ async def test_all_entries_are_removed_at_once(kind: Any, ttl: int | None, way: 
     assert await one(MANY) <= await one(FEW) + 50
 
 
+async def test_a_queue_is_cleared_at_once_while_an_item_is_taken() -> None:
+    async def one(count: int) -> int:
+        jobs = await (await connect(Replicas(DistributedQueue))).create("jobs", DistributedQueue)
+        await fill(jobs, count)
+        async with jobs.take(timeout=0):
+            taken = effort(jobs.clear)
+            assert [each.item for each in await jobs.taken()] == [0]
+        assert await jobs.size() == 0
+        return taken
+
+    assert await one(3_000) <= await one(300) + 50
+
+
+# -- very many entries of one session ----------------------------------------------------------------------------------
+
+RETURNS = {DistributedMap: map_machine.RETURN, DistributedSet: set_.RETURN}
+each_with_sessions = pytest.mark.parametrize("kind", RETURNS)
+
+
+def write(handle: Any, key: int, **options: Any) -> Any:
+    return handle.add(key, **options) if isinstance(handle, DistributedSet) else handle.put(key, key, **options)
+
+
+async def of_this_release(replicas: Replicas, kind: Any) -> tuple[Any, int]:
+    """A handle of a new client that says what it knows, and its session."""
+    cc = await connect(replicas)
+    for replica in replicas.replicas:
+        replica.executor.sessions.get(local_client(cc).session).learn(Level.TIMERS_IN_PARTS)  # type: ignore[union-attr]  # it is open
+    return await cc.create("x", kind), local_client(cc).session
+
+
+async def with_entries_of_a_session(kind: Any, count: int) -> tuple[Replicas, int, Any]:
+    """The session that has them, and the handle of another."""
+    replicas = Replicas(kind)
+    (mine, session), (others, _) = [await of_this_release(replicas, kind) for _ in range(2)]
+    await asyncio.gather(*(write(mine, number, mode=PersistenceMode.EPHEMERAL) for number in range(count)))
+    return replicas, session, others
+
+
+@each_with_sessions
+@pytest.mark.parametrize("is_lost", [False, True])
+async def test_the_entries_of_a_session_are_gone_at_once_and_leave_memory_in_parts(kind: Any, is_lost: bool) -> None:
+    async def most(count: int) -> int:
+        replicas, session, others = await with_entries_of_a_session(kind, count)
+        efforts = [effort(lambda: replicas.end(session, expired=is_lost))]
+        assert (await others.size(), await read_all(others)) == (0, [])
+        machine, waiting = replicas.replicas[0].machine(others._target), replicas.replicas[0].context.timers
+        for _ in range(count // GONE_A_MILLISECOND // 50):
+            replicas.time += 50
+            efforts.append(effort(replicas.tick))
+        assert len(machine) == 0
+        replicas.time += KEPT_MS
+        while waiting:
+            replicas.time += 1
+            efforts.append(effort(replicas.tick))
+        assert list(machine.snapshot()) == []
+        return max(efforts)
+
+    assert await most(5_000) < 1.1 * await most(2_000)
+
+
+@each_with_sessions
+@pytest.mark.parametrize("seconds", [0, 0.1, 10])
+async def test_they_return_in_parts_whether_they_have_left_or_not(kind: Any, seconds: float) -> None:
+    async def most(count: int) -> int:
+        replicas, session, others = await with_entries_of_a_session(kind, count)
+        replicas.end(session, expired=True)
+        replicas.advance(seconds)
+        asked: list[Any] = []
+        efforts: list[int] = []
+        while not asked or await asked[-1] == MORE:
+            efforts.append(effort(lambda: asked.append(others.command(RETURNS[kind], session, []))))
+        replicas.advance(10)
+        assert await others.size() == count
+        return max(efforts)
+
+    assert await most(4 * RETURNED_AT_ONCE) < 1.1 * await most(2 * RETURNED_AT_ONCE)
+
+
+@each_with_sessions
+@pytest.mark.parametrize("level", [Level.SESSIONS_LEARN, Level.TIMERS_IN_PARTS])
+async def test_a_client_of_any_release_has_them_all_back(kind: Any, level: Level) -> None:
+    replicas, count = Replicas(kind), 2 * RETURNED_AT_ONCE + 1
+    cc = await connect(replicas)
+    handle: Any = await cc.create("x", kind)
+    await asyncio.gather(*(write(handle, number, mode=PersistenceMode.EPHEMERAL) for number in range(count)))
+    client = local_client(cc)
+    ask, client.returning.ask = client.returning.ask, lambda _: None  # type: ignore[method-assign,assignment]  # later
+    client.expire()
+    for session in replicas.replicas[0].executor.sessions:
+        session.learn(level)
+
+    ask(client.session)
+    await turns(10 if level >= Level.TIMERS_IN_PARTS else 0)
+
+    assert await handle.size() == count
+
+
+async def what_users_see(kind: Any, seed: int) -> list[Any]:
+    """The answers to calls of all sorts, while sessions with entries end, and members join."""
+    chooser, replicas, seen, lost = Random(seed), Replicas(kind), list[Any](), list[int]()
+    clients = [await of_this_release(replicas, kind) for _ in range(2)]
+    for _ in range(400):
+        place, key, chance = chooser.randrange(2), chooser.randrange(30), chooser.random()
+        handle, session = clients[place]
+        if chance < 0.55:
+            mode = PersistenceMode.EPHEMERAL if chance < 0.5 else PersistenceMode.PERSISTENT
+            seen.append(await write(handle, key, mode=mode, ttl=chooser.choice((None, None, 0.004))))
+        elif chance < 0.65:
+            is_by_value = kind is DistributedMap and chance < 0.6
+            seen.append(await (handle.remove(key, key) if is_by_value else handle.remove(key)))
+        elif chance < 0.71:
+            replicas.end(session, expired=chance < 0.7)
+            lost.append(session)
+            clients[place] = await of_this_release(replicas, kind)
+        elif chance < 0.75 and lost:
+            back = lost.pop(chooser.randrange(len(lost)))
+            while await handle.command(RETURNS[kind], back, [encode_key(key)]) == MORE:
+                pass
+        elif chance < 0.755:
+            await handle.clear()
+        elif chance < 0.8:
+            replicas.replicas[1:] = [joined := replicas.make()]
+            restore(joined.executor, capture(replicas.replicas[0].executor))
+        else:
+            replicas.time += 1
+            replicas.tick()
+        seen += await clients[0][0].size(), sorted(await read_all(clients[0][0]))
+        first, *others = [list(capture(each.executor)) for each in replicas.replicas]
+        assert others in ([], [first])
+    return seen
+
+
+@each_with_sessions
+@pytest.mark.parametrize("seed", [1, 2])
+async def test_users_see_the_same_as_if_they_went_and_returned_at_once(
+    kind: Any, seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    at_once = await what_users_see(kind, seed)
+    for name, few in {"GONE_AT_ONCE": 2, "GONE_A_MILLISECOND": 1, "RETURNED_AT_ONCE": 2}.items():
+        monkeypatch.setattr(entries, name, few)
+    monkeypatch.setattr(timers, "TIMERS_A_BLOCK", 1)
+
+    assert await what_users_see(kind, seed) == at_once
+
+
 @pytest.mark.parametrize("kind", [DistributedMap, DistributedSet, DistributedCache])
 async def test_listeners_and_watchers_miss_it_when_very_much_is_cleared(
     kind: Any, monkeypatch: pytest.MonkeyPatch
@@ -284,3 +437,18 @@ def test_what_very_much_has_left_is_freed_little_by_little() -> None:
 
     assert sizes == [40_000, 30_000, 25_000, 15_000, 5_000]
     assert left == ({}, [])
+
+
+async def test_a_snapshot_of_a_cache_has_the_order_in_which_entries_were_used() -> None:
+    replicas = Replicas(DistributedCache)
+    pages = await (await connect(replicas)).create("pages", DistributedCache)
+    await fill(pages, 4)
+    await pages.touch(0)
+    await pages.put(1, 1)
+    joined = replicas.make()
+    restore(joined.executor, capture(replicas.replicas[0].executor))
+    replicas.replicas = [joined]
+
+    await pages.set_limit((await pages.figures()).used_bytes // 2)
+
+    assert await pages.get_many(range(4)) == {0: 0, 1: 1}

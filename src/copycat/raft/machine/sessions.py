@@ -90,6 +90,10 @@ class ServerSession:
     def hears_gaps(self) -> bool:
         return self.level >= Level.GAPS_TOLD
 
+    @property
+    def _asks_again(self) -> bool:
+        return self.level >= Level.TIMERS_IN_PARTS
+
     def use(self, target: int) -> None:
         """Note that it has something at this target, perhaps."""
         if isinstance(self.used, frozenset):  # most do nothing but live

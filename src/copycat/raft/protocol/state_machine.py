@@ -42,6 +42,10 @@ class Session(Protocol):
     def hears_gaps(self) -> bool:
         """Whether the client understands that it misses events, see `Executor.publish`."""
 
+    @property
+    def _asks_again(self) -> bool:
+        """Whether the client asks again when only a part of its entries has returned."""
+
 
 class Commit:
     """One operation as it is applied.
