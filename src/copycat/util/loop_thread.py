@@ -251,6 +251,9 @@ class OwnThread(threading.Thread):
         def live() -> None:
             ident = threading.get_ident()
             vars(self).update(_ident=ident, _native_id=threading.get_native_id())
+            for handle in [*vars(self).values()]:  # from Python 3.13 on; without this, gevent fails after a fork
+                if hasattr(handle, "_set_greenlet"):
+                    handle._set_greenlet(sys.modules["gevent"].getcurrent())
             running[ident] = self
             begun.open()
             try:
