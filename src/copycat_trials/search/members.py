@@ -237,9 +237,9 @@ async def _write(_cluster: SimulatedCluster) -> None:
 
 
 async def _change(cluster: SimulatedCluster) -> None:
-    """Another member takes the place of c."""
+    """Another member takes the place of c, unless it loses its disk first."""
     cluster.join("d")
-    await cluster.until(partial(_votes, cluster, "d"), WORK_SECONDS, "the vote of d")
+    await cluster.until(lambda: _votes(cluster, "d") or cluster.nodes["d"].is_lost, WORK_SECONDS, "the vote of d")
     while not cluster.membership.has_left("c"):
         cluster.membership.ask(Change.REMOVE, "c")
         await asyncio.sleep(0.1)
