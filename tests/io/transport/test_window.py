@@ -2,7 +2,15 @@
 
 import pytest
 
-from copycat.io.transport.connection import BYTES_FIRST, BYTES_MAX, BYTES_MIN, DELAY_SECONDS, MARK_BYTES, Window
+from copycat.io.transport.connection import (
+    BYTES_FIRST,
+    BYTES_MAX,
+    BYTES_MIN,
+    DELAY_SECONDS,
+    HURRIED_DELAY_SECONDS,
+    MARK_BYTES,
+    Window,
+)
 
 
 class Link:
@@ -14,11 +22,13 @@ class Link:
         self.echoes: list[tuple[float, int]] = []
         self.window = Window()
         self.waits: list[float] = []
+        self.has_small_calls = False
 
     def write(self, size: int) -> None:
         self.free_at = max(self.free_at, self.now) + size / self.rate
         self.waits.append(self.free_at - self.now)
         self.window.wrote(size)
+        self.window.is_passed = self.has_small_calls
         self._mark()
 
     def _mark(self) -> None:
@@ -50,6 +60,19 @@ def test_a_link_is_kept_busy_and_what_comes_next_waits_little(rate: float, delay
     assert took < 1.3 * size / rate + 12 * delay  # it begins slowly
     later = link.waits[len(link.waits) // 2 :]
     assert max(later) < DELAY_SECONDS + 3 * MARK_BYTES / rate + delay
+
+
+@pytest.mark.parametrize("delay", [0.001, 0.05, 0.3])
+@pytest.mark.parametrize("rate", [125e3, 1e6, 10e6])
+@pytest.mark.parametrize("seemed_longer", [0, 0.2])
+def test_small_calls_wait_less_and_the_link_is_still_busy(rate: float, delay: float, seemed_longer: float) -> None:
+    link, size = Link(rate, delay + seemed_longer), int(20 * rate)
+    link.carry(MARK_BYTES)  # while the other direction was full
+    link.delay, link.has_small_calls = delay, True
+    took = link.carry(size)
+    assert took < 1.3 * size / rate + 12 * delay
+    later = link.waits[3 * len(link.waits) // 4 :]
+    assert max(later) < 1.5 * max(HURRIED_DELAY_SECONDS, delay / 3) + 3 * MARK_BYTES / rate
 
 
 def test_a_link_that_becomes_narrow_is_noticed_with_the_next_echoes() -> None:

@@ -47,3 +47,26 @@ def test_a_client_keeps_its_lock_and_another_beside_it_is_answered_while_much_is
         assert changes == []
 
     simulate(scenario, seed=seed)
+
+
+@pytest.mark.simulation
+def test_small_calls_are_quick_while_others_read_megabytes_over_the_same_connection() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        small = await cluster.client("small")
+        values = await small.create("values", DistributedMap[str, bytes])
+        await values.put("large", VALUE)
+        readers = [await cluster.client(f"reader-{number}", beside="small") for number in range(5)]
+        theirs = [await each.get("values", DistributedMap[str, bytes]) for each in readers]
+        cluster.network.set_rule(LinkRule(bytes_per_second=40 * MEGABIT), ("a", "small"))
+        began, waits = cluster.now, []
+        reading = asyncio.gather(*(each.get("large", timeout=None) for each in theirs * 6))
+        while not reading.done():
+            asked = cluster.now
+            await values.put("small", b"")
+            waits.append(cluster.now - asked)
+            await asyncio.sleep(0.1)
+        assert await reading == [VALUE] * 30
+        assert cluster.now - began < 1.3 * 30 * FAIR_SECONDS / 40
+        assert max(waits[len(waits) // 2 :]) < 0.06
+
+    simulate(scenario, members=1)
