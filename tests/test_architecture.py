@@ -96,7 +96,13 @@ def test_a_resource_stands_in_the_six_files_that_the_page_names() -> None:
 
 
 @pytest.mark.parametrize(
-    "heading", ["A lock that is lost", "A directory that changes hands", "A member that starts from an old directory"]
+    "heading",
+    [
+        "A get of a thread",
+        "A lock that is lost",
+        "A directory that changes hands",
+        "A member that starts from an old directory",
+    ],
 )
 def test_the_other_journeys_name_files_that_exist(heading: str) -> None:
     assert len(files_named(heading)) >= 8
