@@ -28,7 +28,7 @@ from copycat.util.loop_thread import kept_awake
 
 ALLOW, ANNOUNCE = 0x7FFF0000, 0x7FC00000
 ALL = "all"
-TIMEOUT_SECONDS = 60.0
+TIMEOUT_SECONDS, HURRY_SECONDS = 60.0, 3.0
 LOADED = ("copycat.shared.opening", "copycat.shipped", "copycat.opening", "encodings.ascii", "uvloop")
 
 
@@ -77,6 +77,7 @@ def work(directory: str) -> None:
     opened: list[blocking.Copycat] = []
     steps: dict[bytes, Callable[[], object]] = {
         b"open": lambda: opened.append(blocking.open(directory, shared=True, timeout=TIMEOUT_SECONDS)),
+        b"hurry": lambda: opened.append(blocking.open(directory, shared=True, timeout=HURRY_SECONDS)),
         b"count": lambda: count(opened[0].create("count", DistributedCounter)),
         b"lock": lambda: opened[0].create("lock", DistributedLock).try_lock(),
         b"close": lambda: opened.pop().close(),

@@ -24,8 +24,8 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from dataclasses import dataclass
-from itertools import count
+from dataclasses import dataclass, replace
+from itertools import count, product
 from math import inf
 from pathlib import Path
 from typing import Any
@@ -38,7 +38,7 @@ from copycat.errors import NoAnswerError
 from copycat.shared.keeper import LOG_FILE, READY
 from copycat.shared.keeping import VARIABLE
 from tests.process import short_of
-from tests.process.short_of import ALL, TIMEOUT_SECONDS
+from tests.process.short_of import ALL, HURRY_SECONDS, TIMEOUT_SECONDS
 from tests.process.test_shared_directory import PATIENCE_SECONDS, shared
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
@@ -59,6 +59,7 @@ ERRORS = {
 """The calls that can have each error on a host that is short of something."""
 
 NEVER_FAIL = (
+    "epoll_change "
     "brk close dup2 exit exit_group fcntl futex getpid gettid geteuid getuid getegid getgid getgroups getsockname "
     "getpeername getsockopt setsockopt ioctl listen lseek madvise munmap prlimit64 rseq rt_sigaction rt_sigprocmask "
     "rt_sigreturn set_robust_list setsid chdir shutdown uname clock_nanosleep clock_gettime sched_yield sysinfo"
@@ -78,8 +79,11 @@ REASONS = {
 
 RECEIVE, SEND, PASS = 0xC0502100, 0xC0182101, 1
 CALL, ANSWER = struct.Struct("=QII iIQ 6Q"), struct.Struct("=QqiI")
+EPOLL_ADD = 1
 WITH_FILES = ("read", "write")
 AT_ONCE = 4
+SPARE_SECONDS = 2.0
+"""An opening whose time is up asks for the reason, and closes what it has."""
 
 
 @dataclass(frozen=True)
@@ -122,6 +126,8 @@ class Needy:
                 name = short_of.seccomp().seccomp_syscall_resolve_num_arch(0, number).decode()
                 if name == "fcntl" and second in (fcntl.F_DUPFD, fcntl.F_DUPFD_CLOEXEC):
                     name = "dup"
+                elif name == "epoll_ctl" and second != EPOLL_ADD:
+                    name = "epoll_change"
                 error = getattr(errno, self._shortage.error) if self._fails(name, thread, first) else 0
                 fcntl.ioctl(calls, SEND, ANSWER.pack(call, 0, -error, 0 if error else PASS))
         os.close(calls)
@@ -141,6 +147,10 @@ class Needy:
             return False
         self.failed.append(name)
         return True
+
+    def relieve(self) -> None:
+        """End the shortage, and have none begin."""
+        self._shortage, self._until = replace(self._shortage, number=0), -inf
 
     async def hear(self) -> str:
         while b"\n" not in self._heard:
@@ -227,7 +237,7 @@ class Trial:
 
     def _judge(self) -> None:
         assert len(set(self._counted)) == len(self._counted), "a number was counted twice"
-        if self.needy.status == -signal.SIGABRT and self._role == "holder" and "pipe2" in self.needy.failed:
+        if self.needy.status == -signal.SIGABRT and self._role in ("holder", "opener") and "pipe2" in self.needy.failed:
             return  # libuv ends a process that has lost its last files between `make_room` and its first loop
         assert self.needy.status == 0
         said, error = "\n".join(self.needy.said) + self._log(), self._shortage.error
@@ -329,6 +339,16 @@ class Trial:
             self._has_served = "(keeper)" in cc.holder
         await ending
 
+    async def _as_opener(self) -> None:
+        await self._start()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(HURRY_SECONDS + SPARE_SECONDS):
+                if await self.needy.do("hurry") is not None:
+                    self.needy.relieve()
+        assert self.needy.said, "the opening does not end in time"
+        async with self._other():
+            self.needy.relieve()
+
     async def _as_starter(self) -> None:
         self._data.mkdir()
         await self._start()
@@ -362,17 +382,18 @@ async def test_all_continue_when_a_call_fails(
 
 
 def grid() -> Iterator[Any]:
-    for error, calls in ERRORS.items():
+    for role, (error, calls) in product(ROLES, ERRORS.items()):
         for call in calls.split():
-            yield pytest.param(call, error, 0.0, id=f"{call}-{error}")
+            yield pytest.param(role, call, error, 0.0, id=f"{role}-{call}-{error}")
         if error in LASTING:
-            yield pytest.param(calls, error, LASTING_SECONDS, id=f"lasting-{error}")
+            yield pytest.param(role, calls, error, LASTING_SECONDS, id=f"{role}-lasting-{error}")
+    for error in LASTING:  # the shortage stays for as long as it opens, with a short timeout
+        yield pytest.param("opener", ERRORS[error], error, inf, id=f"opener-lasting-{error}")
 
 
 @pytest.mark.sweep
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize(("calls", "error", "seconds"), list(grid()))
-@pytest.mark.parametrize("role", ROLES)
+@pytest.mark.parametrize(("role", "calls", "error", "seconds"), list(grid()))
 async def test_they_do_at_each_call(
     role: str, calls: str, error: str, seconds: float, forker: socket.socket, tmp_path: Path
 ) -> None:
