@@ -1,0 +1,28 @@
+"""The table of ten times the size can be measured, at a size from which nothing is learned. No times are judged."""
+
+import sys
+from pathlib import Path
+
+import pytest
+from benchmarks import tenfold
+from benchmarks.benchmark import Options, run
+
+from copycat.testing.processes import LocalCluster
+from tests import forked
+
+pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells what a process takes")
+async def test_each_kind_of_thing_is_filled_restarted_and_removed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(LocalCluster, "_popen", staticmethod(forked.Popen))
+    report = await run(tenfold.BENCHMARK, Options(directory=tmp_path, rounds=1, seconds=0.05, tiny=True), print)
+
+    assert report["notes"] == []
+    assert len(report["results"]) == len(tenfold.THINGS)
+    for result in report["results"]:
+        assert result["mib"] > 0
+        assert result["restart_s"] > 0
+        assert 0 < result["median_ms"] <= result["worst_ms"]
