@@ -1,0 +1,268 @@
+"""Months of a shop in two hours: `python -m benchmarks.months`. What the members take must stay as it is.
+
+For each order a lock, a map and a queue are made, used and deleted. Entries end, clients come and go, snapshots and
+backups are taken, and one member after the other is restarted. `--share 0.1` does a tenth of everything, in a tenth of
+the time. The exit status is 1 if a figure of the last tenth is more than 10 % above that of the second tenth.
+
+A restart frees what a member has leaked outside its state. One client lives through it all, and is shown, too.
+"""
+
+import asyncio
+import logging
+import os
+import signal
+import statistics
+import sys
+import tempfile
+import time
+from argparse import ArgumentParser
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from benchmarks.cluster import resident_bytes
+from benchmarks.life import size_of
+from benchmarks.picture import COLOURS, PLOT_LEFT, TOP, WIDTH, _picture, _text
+from benchmarks.tenfold import wait_for_index
+from copycat import PersistenceMode
+from copycat.cli.command import positive_number
+from copycat.cli.text import figure, markdown_table
+from copycat.client import CopycatClient
+from copycat.collections import DistributedMap
+from copycat.coordination import DistributedLock, DistributedQueue
+from copycat.errors import CopycatError
+from copycat.testing.processes import LocalCluster
+
+ORDERS, BACKUPS, RESTARTS, SECONDS = 300_000, 500, 100, 2 * 60 * 60
+AT_ONCE = 25  # orders, of one client
+LOG_MIB = 1  # between two snapshots: with those for backups there are about 1,000
+RECEIPT_SECONDS = 20
+SAMPLES = 100
+GROWTH_MAX = 1.1
+MEBIBYTE = 1 << 20
+
+PANELS = {
+    "memory, MiB": ("memory of a member", "memory of a client"),
+    "files": ("files of a member", "descriptors of a member", "descriptors of a client"),
+    "a put, ms": ("median of a put",),
+    "a restart, s": ("restart",),
+}
+PANEL_HEIGHT, PANEL_STEP, LEGEND = 90, 130, 170
+
+Curves = Mapping[str, Sequence[tuple[int, float]]]
+"""By name: after how many orders it was how much."""
+
+
+class Members(LocalCluster):
+    """Three that take snapshots often."""
+
+    def command(self, name: str) -> list[str]:
+        return [*super().command(name), "--snapshot-log-size", str(LOG_MIB)]
+
+
+class Shop:
+    """The load, and what is measured. client: the one that stays."""
+
+    def __init__(self, cluster: LocalCluster, client: CopycatClient, orders: int) -> None:
+        self.curves: dict[str, list[tuple[int, float]]] = {name: [] for names in PANELS.values() for name in names}
+        self.counts = Counter[str](orders=0, clients=0, snapshots=0, backups=0, restarts=0)
+        self._cluster = cluster
+        self._client = client
+        self._orders = orders
+        self._snapshots: dict[str, int] = {}  # the newest of each member
+        self._progress = asyncio.Condition()
+
+    async def run(self) -> None:
+        """Raises CopycatError if any call fails."""
+        work = [asyncio.ensure_future(each) for each in (self._sell(), self._operate())]
+        try:
+            await asyncio.gather(*work)
+        finally:
+            for each in work:
+                each.cancel()
+
+    async def _sell(self) -> None:
+        """Orders at a steady pace; every other time those of a new client. In between, time a put."""
+        began, puts = time.monotonic(), list[float]()
+        probe = await self._client.create("probe", DistributedMap[int, int])
+        for first in range(0, self._orders, AT_ONCE):
+            await asyncio.sleep(began + first * SECONDS / ORDERS - time.monotonic())
+            for _ in range(3):
+                asked = time.perf_counter()
+                await probe.put(0, first)
+                puts.append(time.perf_counter() - asked)
+            if first // AT_ONCE % 2:
+                await serve(self._client, first, PersistenceMode.PERSISTENT)
+            else:
+                async with CopycatClient(self._cluster.addresses) as client:
+                    await serve(client, first, PersistenceMode.EPHEMERAL)
+                self.counts["clients"] += 1
+            async with self._progress:
+                self.counts["orders"] += AT_ONCE
+                self._progress.notify_all()
+            if first * SAMPLES // self._orders < self.counts["orders"] * SAMPLES // self._orders:
+                self._note("median of a put", statistics.median(puts) * 1000)
+                puts.clear()
+                self._sample()
+
+    async def _operate(self) -> None:
+        """Backups, and restarts in between."""
+        names, every = list(self._cluster.members), ORDERS // BACKUPS
+        for due in range(every // 2, self._orders, every):
+            async with self._progress:
+                await self._progress.wait_for(lambda due=due: self.counts["orders"] >= due)  # type: ignore[misc]  # bound now
+            await self._count_snapshots()
+            await self._client.backup(self._cluster.directory / "backup", force=True)
+            self.counts["backups"] += 1
+            await self._count_snapshots()
+            if self.counts["backups"] % (BACKUPS // RESTARTS) == 2:
+                await self._restart(names[self.counts["restarts"] % len(names)])
+
+    async def _count_snapshots(self) -> None:
+        for name, answer in (await self._cluster.answers()).items():
+            if answer.get("snapshot_index", 0) > self._snapshots.get(name, 0):
+                self._snapshots[name] = answer["snapshot_index"]
+                self.counts["snapshots"] += 1
+
+    async def _restart(self, name: str) -> None:
+        """As an operator does it: a leader hands over first."""
+        cluster, process_id = self._cluster, self._cluster.process_id(name)
+        index = max(answer.get("commit_index", 0) for answer in (await cluster.answers()).values())
+        os.kill(process_id, signal.SIGTERM)
+        await asyncio.to_thread(os.waitid, os.P_PID, process_id, os.WEXITED | os.WNOWAIT)
+        cluster.kill([name])
+        began = time.perf_counter()
+        cluster.start([name])
+        await wait_for_index(cluster, name, index)
+        self._note("restart", time.perf_counter() - began)
+        self.counts["restarts"] += 1
+
+    def _sample(self) -> None:
+        """Of the members the median: one may just be starting."""
+        cluster, own = self._cluster, os.getpid()
+        process_ids = [cluster.process_id(name) for name in cluster.members]
+        self._note(
+            "memory of a member", statistics.median(resident_bytes(each) or 0 for each in process_ids) / MEBIBYTE
+        )
+        self._note("memory of a client", (resident_bytes(own) or 0) / MEBIBYTE)
+        files = [len(os.listdir(cluster.directory / name)) for name in cluster.members]
+        self._note("files of a member", statistics.median(files))
+        self._note("descriptors of a member", statistics.median(map(descriptors, process_ids)))
+        self._note("descriptors of a client", descriptors(own))
+        disk = max(size_of(cluster.directory / name) for name in cluster.members) / MEBIBYTE
+        latest = ", ".join(f"{name} {curve[-1][1]:.4g}" for name, curve in self.curves.items() if curve)
+        print(f"{self.counts['orders']:,} orders: {latest}, MiB on disk {disk:.4g}", file=sys.stderr, flush=True)
+
+    def _note(self, name: str, value: float) -> None:
+        self.curves[name].append((self.counts["orders"], value))
+
+
+async def serve(client: CopycatClient, first: int, mode: PersistenceMode) -> None:
+    """Some orders at once. mode: of what the client notes of itself."""
+    receipts = await client.create("receipts", DistributedMap[int, bytes])
+    await receipts.put(-1 - first, b"", ttl=RECEIPT_SECONDS, mode=mode)
+
+    async def order(number: int) -> None:
+        lock, lines, steps = await asyncio.gather(
+            client.create(f"orders/{number}/lock", DistributedLock),
+            client.create(f"orders/{number}/lines", DistributedMap[str, int]),
+            client.create(f"orders/{number}/steps", DistributedQueue[str]),
+        )
+        async with lock.hold():
+            listening = lines.on_remove(lambda _: None)  # until the map is deleted
+            await asyncio.gather(listening, lines.put("tea", 2, ttl=3600), steps.put("pack"))
+            async with steps.take():
+                await receipts.put(number, bytes(100), ttl=RECEIPT_SECONDS)
+        await asyncio.gather(*(client.delete(each.path) for each in (lock, lines, steps)))
+
+    await asyncio.gather(*map(order, range(first, first + AT_ONCE)))
+
+
+def descriptors(process_id: int) -> int:
+    """How many files a process has open; 0 if it has just ended."""
+    try:
+        return len(os.listdir(f"/proc/{process_id}/fd"))
+    except (FileNotFoundError, PermissionError):
+        return 0
+
+
+def early_and_late(curve: Sequence[tuple[int, float]], orders: int) -> tuple[float, float]:
+    """The medians of the second tenth and of the last one; where these have few points, of three from there on."""
+    count = max(3, len(curve) // 10)
+    later = [value for at, value in curve if at > orders / 10] or [curve[-1][1]]
+    return statistics.median(later[:count]), statistics.median(later[-count:])
+
+
+def draw(title: str, curves: Curves, orders: int) -> str:
+    """A panel for each of PANELS, one below the other, over the orders."""
+    parts, right = [], WIDTH - LEGEND
+    for place, (head, names) in enumerate(PANELS.items()):
+        top = TOP + 20 + place * PANEL_STEP
+        bottom, most = top + PANEL_HEIGHT, max((value for name in names for _, value in curves[name]), default=0) or 1
+        parts += [
+            _text(PLOT_LEFT, top - 6, head),
+            f'<path d="M{PLOT_LEFT},{top}V{bottom}H{right}" fill="none" stroke="#888"/>',
+            _text(PLOT_LEFT - 6, top + 8, figure(most, 1), "end"),
+            _text(PLOT_LEFT - 6, bottom, "0", "end"),
+            _text(right, bottom + 14, f"{orders:,} orders", "end"),
+        ]
+        for number, (name, colour) in enumerate(zip(names, COLOURS, strict=False)):
+            points = " ".join(
+                f"{PLOT_LEFT + (right - PLOT_LEFT) * at / orders:.1f},{bottom - PANEL_HEIGHT * value / most:.1f}"
+                for at, value in curves[name]
+            )
+            parts.append(f'<polyline points="{points}" fill="none" stroke="{colour}" stroke-width="2"/>')
+            parts.append(_text(right + 10, top + 12 + 16 * number, name, colour=colour))
+    return _picture(title, TOP + 10 + len(PANELS) * PANEL_STEP, parts)
+
+
+def judge(curves: Curves, orders: int) -> tuple[str, list[str]]:
+    """A table of what was early and what late, and the names of the curves that have grown."""
+    found = {name: early_and_late(curve, orders) for name, curve in curves.items() if curve}
+    rows = [[name, figure(early, 2), figure(late, 2), figure(late / early, 2)] for name, (early, late) in found.items()]
+    grown = [name for name, (early, late) in found.items() if late > GROWTH_MAX * early]
+    return markdown_table(["", "after a tenth", "at the end", "ratio"], rows), grown
+
+
+async def live(orders: int, directory: Path) -> Shop:
+    """Serve so many orders with a new cluster."""
+    cluster = Members(directory)
+    try:
+        cluster.start()
+        await cluster.wait_for_leader()
+        async with CopycatClient(cluster.addresses) as client:
+            shop = Shop(cluster, client, orders)
+            await shop.run()
+        return shop
+    finally:
+        cluster.kill()
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Returns the exit status: 0 nothing has grown, 1 something has or a call failed, 2 wrong usage."""
+    parser = ArgumentParser(prog="python -m benchmarks.months", description=__doc__)
+    parser.add_argument("--share", type=positive_number, default=1.0, help="of all orders, backups and restarts (1)")
+    parser.add_argument("--out", type=Path, default=Path("build/benchmarks"), help="where months.svg goes")
+    given = parser.parse_args(arguments)
+    if not Path("/proc/self/fd").is_dir():
+        parser.error("this system does not tell what a process takes: run it on Linux")
+    orders = max(1, round(given.share * ORDERS / AT_ONCE)) * AT_ONCE
+    given.out.mkdir(parents=True, exist_ok=True)
+    logging.getLogger("copycat.resource.subscription").setLevel(logging.ERROR)  # it warns of each deleted map
+    began = time.monotonic()
+    with tempfile.TemporaryDirectory(prefix="copycat-months-") as directory:
+        try:
+            shop = asyncio.run(live(orders, Path(directory)))
+        except CopycatError as error:
+            print(f"months: {error}", file=sys.stderr)
+            return 1
+    counts = ", ".join(f"{count:,} {name}" for name, count in shop.counts.items())
+    title = f"{counts}, in {(time.monotonic() - began) / 60:.0f} minutes"
+    (given.out / "months.svg").write_text(draw(title, shop.curves, orders), encoding="utf-8")
+    table, grown = judge(shop.curves, orders)
+    print(f"{title}\n\n{table}\n\n{'Grown: ' + ', '.join(grown) if grown else 'Nothing has grown'}.")
+    return 1 if grown else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,54 @@
+"""The long run does all that it says, at a size from which nothing is learned, and notices what grows."""
+
+import sys
+from pathlib import Path
+from xml.etree import ElementTree
+
+import pytest
+from benchmarks import months
+
+from copycat.testing.processes import LocalCluster
+from tests import forked
+
+ATTEMPTS = 3
+"""A call may fail if the leader changes just then, as it may on a busy host."""
+
+
+def test_what_has_grown_by_more_than_a_tenth_since_the_first_tenth_is_named() -> None:
+    orders = range(10, 1001, 10)
+    curves = {
+        "warms up": [(at, min(at, 100.0)) for at in orders],
+        "has a peak": [(at, 500.0 if at == 990 else 100.0) for at in orders],
+        "creeps": [(at, 100 + at / 100) for at in orders],
+        "grows": [(at, 100 + at / 50) for at in orders],
+        "was not measured": [],
+    }
+
+    table, grown = months.judge(curves, 1000)
+
+    assert grown == ["grows"]
+    assert "| warms up | 100.00 | 100.00 | 1.00 |" in table
+
+
+@pytest.mark.process
+@pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells what a process takes")
+def test_it_serves_orders_takes_backups_restarts_and_draws(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(LocalCluster, "_popen", staticmethod(forked.Popen))
+    for name, few in {"ORDERS": 150, "BACKUPS": 3, "RESTARTS": 1, "SECONDS": 0.1}.items():
+        monkeypatch.setattr(months, name, few)
+    picture = tmp_path / "months.svg"
+
+    for _ in range(ATTEMPTS):
+        if not picture.exists():
+            months.main(["--out", str(tmp_path)])
+
+    said = capsys.readouterr().out
+    assert "150 orders, 3 clients" in said
+    assert "3 backups, 1 restarts" in said
+    lines = [each for each in ElementTree.parse(picture).iter() if each.tag.endswith("polyline")]
+    assert len(lines) == sum(map(len, months.PANELS.values()))
+    assert all(each.attrib["points"] for each in lines)
