@@ -23,7 +23,7 @@ from typing import Any, Final, Generic, ParamSpec, TypeVar
 from copycat.errors import ClosedError, ForkedError, ThreadError
 from copycat.util.open_files import make_room
 from copycat.util.tasks import TaskOwner
-from copycat.util.waiting import Backoff
+from copycat.util.waiting import Backoff, call_at_beat
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -36,9 +36,6 @@ HURRY_SECONDS = 1.0
 
 LOOK_SECONDS: Final = 0.05
 """So often a thread that has not begun is looked at."""
-
-AWAKE_SECONDS: Final = 2.0
-"""So long a call waits at most whose loop was not woken."""
 
 LOOP_FILES: Final = 8
 """As many as a loop of uvloop's opens when it is made. If one is missing, its library ends the process."""
@@ -417,9 +414,9 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
 
 
 def kept_awake(loop: asyncio.AbstractEventLoop) -> asyncio.AbstractEventLoop:
-    """Have a loop of asyncio's wake up now and then. Another thread wakes it by a byte, which asyncio drops without a
+    """Have a loop of asyncio's wake up at each beat. Another thread wakes it by a byte, which asyncio drops without a
     word if the system has no memory for it."""
-    loop.call_later(AWAKE_SECONDS, kept_awake, loop)
+    loop.call_soon(call_at_beat, partial(kept_awake, loop))
     return loop
 
 

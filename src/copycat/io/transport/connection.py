@@ -332,7 +332,10 @@ class FramedConnection(asyncio.Protocol):
 
     def resume_reading(self) -> None:
         if self._transport is not None and not self.is_closed:
-            self._transport.resume_reading()
+            try:
+                self._transport.resume_reading()
+            except OSError as error:  # the system has no room to watch it, so nothing would arrive any more
+                self.abort(TransportError(f"{self.remote}: connection lost: {describe_error(error)}"))
 
     @property
     def carrier(self) -> asyncio.Transport | None:
