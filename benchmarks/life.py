@@ -1,6 +1,6 @@
 """What a cluster takes over a long life: disk, memory, a start, and what snapshots and members left behind cost others.
 
-The bound on the disk is that of docs/how-to/bound-disk-and-start.md.
+The bound on the disk is that of docs/how-to/limit-disk-and-memory.md.
 """
 
 import asyncio

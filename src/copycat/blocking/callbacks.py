@@ -78,7 +78,7 @@ class Callbacks:
 
 @formerly("attach", "hear", "work")
 class Listener(Generic[T]):
-    """One callback, heard until it is closed. Leaving its `with` block closes it."""
+    """A callback that is active until closed. Leaving its `with` block closes it."""
 
     def __init__(self, callback: Callable[[T], object], callbacks: Callbacks, tell: Callable[..., object]) -> None:
         """tell: has something called on the loop."""
