@@ -97,4 +97,22 @@ COLLECTIONS: tuple[Canary, ...] = (
         danger="a copy lacks what was written while it was read, until somebody writes it again",
         judges=("38",),
     ),
+    Canary(
+        name="All timers that are due fire with one block",
+        module="copycat.raft.machine.executor",
+        before="if context.has(Level.TIMERS_IN_PARTS):",
+        after="if False:",
+        danger="when the entries of a day end at midnight, a client that has nothing to do with them loses its lock",
+        judges=("47",),
+        simulation="masses",
+    ),
+    Canary(
+        name="All entries of a session are removed at its end",
+        module="copycat.resource.entries",
+        before="if len(lifetimes._owned.get(session.id, ())) <= GONE_AT_ONCE or self._executor.version < IN_PARTS:",
+        after="if True:",
+        danger="a process with very many entries dies, and all others wait for seconds",
+        judges=("47",),
+        simulation="masses",
+    ),
 )

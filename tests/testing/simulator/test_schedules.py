@@ -4,6 +4,7 @@ import pytest
 
 from copycat_trials.seeds.schedules import SCHEDULES, run_schedule
 from tests.canaries.canary import Canary
+from tests.canaries.registry import CANARIES
 from tests.canaries.returning import RETURNING
 from tests.canaries.search import search
 from tests.seeds import seeds
@@ -33,6 +34,12 @@ FOUND = {
 @pytest.mark.parametrize("canary", RETURNING, ids=lambda canary: canary.name)
 def test_a_mistake_is_found_within_thirty_seeds(canary: Canary) -> None:
     assert search(canary, FOUND.get(canary.name, 0), seeds=30).seed is not None
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("canary", [each for each in CANARIES if each.simulation == "masses"], ids=lambda it: it.name)
+def test_a_turn_that_does_everything_at_once_is_found_by_the_first_seed(canary: Canary) -> None:
+    assert search(canary, 0, seeds=1).seed == 0
 
 
 def test_the_seeds_that_are_remembered_are_those_of_mistakes() -> None:

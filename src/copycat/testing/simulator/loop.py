@@ -15,11 +15,13 @@ import enum
 import heapq
 import itertools
 import random
+import sys
 import threading
 from collections import deque
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Callable, Container, Coroutine, Generator
 from contextvars import Context, ContextVar, copy_context
 from hashlib import blake2b
+from types import FrameType
 from typing import Any, NoReturn, TypeVar, TypeVarTuple, Unpack
 from zlib import crc32
 
@@ -55,6 +57,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._is_stopping = False
         self._thread = threading.get_ident()
         self.has_failed = False  # by an endless wait or an endless loop: there is no use in waiting for anything
+        self.step_count: StepCount | None = None  # while it is set, it runs the callbacks
 
     def time(self) -> float:
         """Seconds, by the clock of the host this is called on."""
@@ -164,7 +167,10 @@ class VirtualLoop(asyncio.BaseEventLoop):
             handle, host = queue.popleft()
             # In its own words what `cancelled` and `lets` say: this runs for everything that happens.
             if not handle._cancelled and (host is None or host._state is _RUNNING or host.lets(handle)):
-                handle._run()
+                if self.step_count is None:
+                    handle._run()
+                else:
+                    self.step_count.run(handle, host)
 
     def _let_time_pass(self) -> None:
         timers = self._timers
@@ -225,6 +231,47 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
     def subprocess_shell(self, *_: Any, **__: Any) -> NoReturn:
         _refuse("a process")
+
+
+class StepCount:
+    """Counts the steps of each callback of some hosts: the lines of Python that it runs, while all others there wait.
+
+    Virtual time stands still meanwhile, so nothing else shows a callback that does too much. Counting makes these hosts
+    several times as slow.
+
+    hosts: their names. left_out: files whose functions do not count, nor what these call. most: of one callback so far.
+    """
+
+    def __init__(self, hosts: Container[str], left_out: Container[str] = ()) -> None:
+        self.most = 0
+        self._hosts = hosts
+        self._left_out = left_out
+        self._steps = 0
+        self._is_within = False  # a function that is left out
+
+    def run(self, handle: asyncio.Handle, host: "Host | None") -> None:
+        """Run a callback of this host."""
+        before, self._steps = sys.gettrace(), 0
+        if host is not None and host.name in self._hosts:
+            sys.settrace(self._on_call)
+        try:
+            handle._run()
+        finally:
+            sys.settrace(before)
+        self.most = max(self.most, self._steps)
+
+    def _on_call(self, frame: FrameType, _event: str, _argument: object) -> Any:
+        if self._is_within:
+            return None
+        self._is_within = frame.f_code.co_filename in self._left_out
+        return self._on_event
+
+    def _on_event(self, _frame: FrameType, event: str, _argument: object) -> Any:
+        if not self._is_within:
+            self._steps += event == "line"
+        elif event == "return":
+            self._is_within = False
+        return self._on_event
 
 
 def _refuse(what: str) -> NoReturn:

@@ -9,7 +9,7 @@ from copycat_trials.seeds.schedules.alone import ALONE
 from copycat_trials.seeds.schedules.answers import ANSWERS
 from copycat_trials.seeds.schedules.copies import COPIES
 from copycat_trials.seeds.schedules.delays import DELAYS
-from copycat_trials.seeds.schedules.idle import IDLE
+from copycat_trials.seeds.schedules.idle import IDLE, MASSES
 from copycat_trials.seeds.schedules.lacking import LACKING
 from copycat_trials.seeds.schedules.outages import OUTAGES
 from copycat_trials.seeds.schedules.regions import REGIONS_APART
@@ -21,6 +21,7 @@ SCHEDULES: dict[str, Schedule] = {
     "copies": COPIES,
     "delays": DELAYS,
     "idle": IDLE,
+    "masses": MASSES,
     "restarts": RESTARTS,
     "outages": OUTAGES,
     "regions": REGIONS_APART,

@@ -2,15 +2,20 @@
 late by as long as there was no leader, and by about a heartbeat; by half a second more if a member leads that has
 started again. So does all that rests on timers.
 
+In a second schedule very much ends at one moment, and the steps of each turn of a member are counted.
+
 Source: docs/decisions/0004-logical-log-time.md.
 """
 
 import asyncio
 from random import Random
 
+from copycat import PersistenceMode
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedQueue
+from copycat.testing.simulator import invariants
 from copycat.testing.simulator.cluster import SimulatedCluster, SimulationError
+from copycat.testing.simulator.loop import StepCount
 from copycat.util.tasks import TaskOwner
 from copycat_trials.seeds.schedules.schedule import Scene, Schedule, settings_of
 from copycat_trials.seeds.settings import Settings
@@ -93,3 +98,47 @@ async def _watch(cluster: SimulatedCluster, ends: list[float]) -> None:
 
 
 IDLE = Schedule(about="nothing is written for a minute, and leaders die", settings=settings, play=play)
+
+
+MASS = 8_000
+STEPS_MAX = 150_000
+"""Of one turn: some 10 ms. Three blocks with all their timers take less, and a mass in one piece takes more."""
+
+
+async def end_masses(scene: Scene) -> None:
+    """47: entries whose time ends together, those of a client that vanishes, and those that are cleared."""
+    cluster = scene.cluster
+    owner, user = [await cluster.client(name, session_timeout=scene.seconds(1, 2)) for name in ("owner", USER)]
+    owned = await owner.create("owned", DistributedMap[int, int])
+    timed, cleared = [await user.create(path, DistributedMap[int, int]) for path in ("timed", "cleared")]
+    await asyncio.gather(*(owned.put(key, 0, mode=PersistenceMode.EPHEMERAL) for key in range(MASS)))
+    await asyncio.gather(*(cleared.put(key, 0, ttl=3600) for key in range(MASS)))
+    lives = scene.seconds(1, 4)
+    await asyncio.gather(*(timed.put(key, 0, ttl=lives) for key in range(MASS)))
+    await cluster.level()
+    sizes: list[int] = []
+    count = cluster.loop.step_count = StepCount({cluster.leader()}, left_out={invariants.__file__})
+    try:
+        cluster.crash("owner")
+        await cleared.clear()
+        maps, ends = [timed, cleared, await user.get("owned", DistributedMap[int, int])], cluster.now + 6
+        while cluster.now < ends:
+            sizes = [await each.size() for each in maps]
+            if sizes[1:] not in ([0, 0], [0, MASS]):
+                raise SimulationError(f"47: a client sees a part of what ends at once: {sizes}")
+            await asyncio.sleep(LOOK_SECONDS)
+    finally:
+        cluster.loop.step_count = None
+    await cluster.run_on(USER, user.close())
+    cluster.crash(USER)
+    if any(sizes):
+        raise SimulationError(f"24: what was to end is still there: {sizes}")
+    if count.most > STEPS_MAX:
+        raise SimulationError(f"47: one turn of the leader took {count.most:,} steps, and {STEPS_MAX:,} are allowed")
+
+
+MASSES = Schedule(
+    about="very many entries end at one moment, and the steps of each turn are counted",
+    settings=lambda _: settings_of(work=("map",), snapshot_log_size=32 << 20),
+    play=end_masses,
+)
