@@ -110,6 +110,8 @@ class Needy:
         self._has_executed = False
         talk.settimeout(PATIENCE_SECONDS)
         number, files, _, _ = socket.recv_fds(talk, 16, 1)
+        if not files:
+            pytest.skip("another process answers the calls of this one already, as some containers do")
         self.pid = int(number)
         talk.setblocking(False)
         self._heard = b""
