@@ -156,7 +156,8 @@ class CommandTimeoutError(IndeterminateError, TimeoutError):
 
 
 class SessionError(CopycatError):
-    """The session is gone, and what rested on it. Unless the Copycat was closed, it begins another by itself."""
+    """The session has ended, with everything that depended on it. Unless the Copycat was closed, it begins another by
+    itself."""
 
 
 class SessionExpiredError(SessionError):
@@ -168,8 +169,8 @@ class ClosedError(SessionError, RuntimeError):
 
 
 class LostError(SessionError):
-    """The base of errors for what was held and is lost, at least perhaps: another process may have it now. `token` is
-    what it was held by."""
+    """The base of errors for something held that may be lost: another process may have it now. `token` is the token
+    with which it was held."""
 
     default_outcome = Outcome.UNKNOWN
 
@@ -197,8 +198,8 @@ class UsageError(CopycatError):
 class ConfigurationError(UsageError, ValueError):
     """A setting is missing, out of range, or contradicts another.
 
-    `option` names the argument that is wrong or missing, such as "session_timeout"; it is "" if that is no option of
-    `copycat.open`, or of a class.
+    `option` names the argument that is wrong or missing, such as "session_timeout"; it is "" if that is not an option
+    of `copycat.open`, or of a class.
     """
 
     def __init__(self, message: str = "", *, option: str = "", outcome: Outcome | None = None) -> None:
@@ -252,7 +253,7 @@ class UnknownResourceTypeError(ResourceError):
 class PermissionDeniedError(UsageError):
     """The caller has no right to do this. An administrator of the cluster can grant it. Nothing happened.
 
-    No PermissionError, which is the operating system's.
+    It is not a subclass of Python's PermissionError.
     """
 
 
@@ -261,7 +262,7 @@ PERMISSION_DENIED = PermissionDeniedError.__name__
 
 
 class AlreadyHeldError(UsageError, LockTimeoutError):
-    """A body asked, with a timeout, for what it holds itself. It would wait in vain, however often it asks."""
+    """A body asked, with a timeout, for a lock that it holds already. Repeating the call cannot help."""
 
 
 class NotHeldError(UsageError, RuntimeError):
@@ -292,7 +293,7 @@ class ApplicationError(CopycatError):
 class NotYetSupportedError(ApplicationError):
     """The cluster does not have this operation yet. Nothing happened.
 
-    It has it after every member was started with a release, or a version of the class, that has it.
+    Start every member with a release, or a version of the class, that has it.
     """
 
     default_outcome = Outcome.NOT_APPLIED
@@ -355,7 +356,7 @@ class StorageError(CopycatError):
 
 
 class CorruptionError(StorageError):
-    """Bytes once known durable do not verify. Nothing was truncated."""
+    """Stored data fails its checksum. Nothing was truncated."""
 
 
 class DirectoryInUseError(StorageError):
@@ -384,8 +385,8 @@ class DivergenceError(InvariantError):
     """Members that applied the same log hold different states; this one has stopped itself.
 
     index: where in the log. differences: by name of the resource, the hash of this member's state and that of the
-    majority's, "" for one that has no such resource; empty when no majority agrees. dump: where this member's state
-    lies to be looked at, "" for nowhere.
+    majority's, "" for one that has no such resource; empty when no majority agrees. dump: the file with this member's
+    state, or "".
     """
 
     def __init__(

@@ -10,7 +10,7 @@ Creates, finds and deletes resources. `open` makes one. Any thread may use it, a
 Every method waits for its result. Besides what it documents it raises ClosedError after `close`, ForkedError in a child
 process, UsageError on the thread of an event loop, and the errors of its session (see `copycat.errors`).""",
     "Resource": """\
-A handle on a replicated resource, for any thread. One of your own stands in front of another Resource:
+A handle on a replicated resource, for any thread. To make your own, wrap another Resource:
 
     class Account(blocking.Resource, of=BankAccount):
         deposit = blocking.waits(BankAccount.deposit)
@@ -36,11 +36,10 @@ WORDS = {
     "When the leadership is lost the function is cancelled, and": "It is called on this thread. When the leadership is "
     "lost `term` tells it to return, and",
     "Cancelling this resigns.": "Ctrl-C resigns.",
-    "Cancelling this returns what is being done.": "Each is called on a thread of a few, and `job` tells it of a loss. "
-    "Ctrl-C waits for those that are being done.",
-    "raises, be it as a coroutine, that": "raises, that",
-    "`run` and `lead` stop what they started when the leadership ends.": "what `run` and `lead` give tells when the "
-    "leadership ends.",
+    "Cancelling this returns what is being done.": "The function runs on a pool of threads, and `job` shows a loss. "
+    "Ctrl-C waits for the items that are being done.",
+    "`run` and `lead` stop what they started when the leadership ends.": "`run` and `lead` give a Term, which shows "
+    "the loss.",
     "is cancelled, unless it is the body that resigns;": "learns of it, unless it is the body that resigns;",
     "the body is cancelled, and MembershipLostError is raised.": "reading `team` raises MembershipLostError, "
     "and so does leaving.",

@@ -133,16 +133,16 @@ MADE: Final = {
 """Classes that programs call, but for plain records."""
 
 NOTES: Final = {
-    "copycat.collections": "Each resource has the members of `Resource`, too.",
-    "copycat.blocking": "Each name has the members and arguments of its twin above, without `await`. Resources lack "
-    "the members of `Resource` that are for their authors.",
+    "copycat.collections": "Each resource has the methods of `Resource`, too.",
+    "copycat.blocking": "Each name works like its twin above, without `await`. Resources lack "
+    "the methods of `Resource` that are for their authors.",
 }
 
 TYPES: Final = {
     "Guards": "The type of `guard`: one, or several.",
-    "IMPOSSIBLE": "What a model answers for an operation that could not have gone so.",
+    "IMPOSSIBLE": "A model's answer for an impossible operation.",
     "Many": "A result that is sent in parts.",
-    "NO_RIGHT": "What an operation needs that everyone may call.",
+    "NO_RIGHT": "Marks an operation that everyone may call.",
     "OnEnd": "The type of `on_end`.",
     "OnGap": "The type of `on_gap`.",
     "Timeout": "The type of `timeout`.",
@@ -257,9 +257,9 @@ def line_of(module: str, name: str, thing: Any, twin: Any) -> str:
     is_called = inspect.isfunction(thing) or name in MADE
     title = call_of(name, thing) if is_called and twin is None else name
     parts = [] if is_called else parts
-    label = "Members"
+    label = "Has"
     if twin is not None:
-        label, others = "Besides", [*members_of(twin), *parts_of(twin)] if isinstance(twin, type) else []
+        label, others = "Also has", [*members_of(twin), *parts_of(twin)] if isinstance(twin, type) else []
         members = [each for each in members if each.partition("(")[0] not in others]
     behind = f" {label}: {code(members)}." if members else ""
     return f"- **`{title}`**{f' ({code(parts)})' if parts else ''}: {sentence(module, name, thing)}{behind}"
@@ -284,7 +284,7 @@ def section(module: str, known: dict[int, str], awaited: dict[str, Any]) -> str:
     lines += [f"- as in `{before}`: {code(names)}" for before, names in again.items()]
     note = NOTES.get(module)
     if module.startswith(PROVISIONAL):
-        note = f"Provisional, but for {code(BUT[module])}." if module in BUT else "Provisional."
+        note = f"Provisional, except {code(BUT[module])}." if module in BUT else "Provisional."
     text = "\n".join(fill(line, 120, subsequent_indent="  ", break_on_hyphens=False) for line in lines)
     return (f"{fill(note, 120)}\n\n" if note else "") + text.replace(GLUE, " ")
 

@@ -7,14 +7,14 @@ from copycat.raft.protocol.rights import Mode, Right
 
 
 class Access(Wrapper):
-    """Says who may do what. Members, `user/admin` and who was given Right.ADMINISTER may use it, whatever the mode.
+    """Manages rights and quotas. Members, `user/admin` and users with Right.ADMINISTER may use it, in any mode.
 
     Users are named by their certificates. Paths are those of the whole cluster, whatever the namespace of the Copycat.
     A right at "orders" holds at "orders/eu", too, and one at "" everywhere.
 
-    Every method raises, besides what it documents: PermissionDeniedError; ConfigurationError for what can never be, and
-    while not every member knows permissions; NoLeaderError when it was not done in time, saying why;
-    IndeterminateError when that is not known, and repeating it does no harm.
+    Every method raises, besides what it documents: PermissionDeniedError; ConfigurationError for invalid arguments, and
+    while not every member knows permissions; NoLeaderError when it was not done in time, saying why; IndeterminateError
+    when the outcome is unknown: then repeat the call.
     """
 
     _awaited: access.Access
@@ -24,17 +24,16 @@ class Access(Wrapper):
         return self._wait(self._awaited.grant, user, path, rights)
 
     def revoke(self, user: str, path: str, rights: Right | None = None) -> None:
-        """Take rights away that were given at this very path; None: all of them.
+        """Take away rights that were granted at exactly this path; None: all of them.
 
-        From this index of the log on nothing has an effect that the user has no right to any more. Its sessions are no
-        longer answered, and time out: what they hold is free once its programs have noticed. New sessions take their
-        place.
+        From now on, calls that needed these rights have no effect. The user's sessions get no more answers, and time
+        out, so its locks pass on only after its programs have noticed. New sessions take their place.
         """
         return self._wait(self._awaited.revoke, user, path, rights)
 
     def open_etcd(self) -> None:
-        """Let in all clients of etcd again, after the last right at the path "etcd" was revoked: until then its port
-        refuses who has none, also while no user has one. Raises ConfigurationError while a user has one.
+        """Let in all clients of etcd again, after the last right at the path "etcd" was revoked: until then, the port
+        refuses every client. Raises ConfigurationError while any user has a right there.
         """
         return self._wait(self._awaited.open_etcd)
 
@@ -67,8 +66,8 @@ class Access(Wrapper):
         sessions=50, commands=1000)`. It replaces the former quota of the same user or path.
 
         user: "" for all callers without a certificate, who share one. Name either this or a path.
-        entries, size_bytes: of all resources at the path together. Beyond it, commands there raise OverloadedError, but
-            for those that remove something.
+        entries, size_bytes: of all resources at the path together. Beyond it, commands there raise OverloadedError,
+            except those that remove data.
         sessions: of the user. Beyond it, `open` raises OverloadedError.
         commands: a second, on average, of the user or at the path.
 

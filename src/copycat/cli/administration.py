@@ -40,7 +40,7 @@ SETTINGS = (*CLUSTER, timeout(30.0, "how long to try (30)"))
 RIGHTS = (
     Argument("user", metavar="USER", help="the name in the user's certificate"),
     Argument("rights", metavar="RIGHTS", help="read, write, create, lock, backup, metrics, administer; with commas"),
-    Argument("path", metavar="PATH", nargs="?", default="", help="there, and below it; without: everywhere"),
+    Argument("path", metavar="PATH", nargs="?", default="", help="this path and all below it (everywhere)"),
     JSON,
 )
 
@@ -122,11 +122,9 @@ def _moment(text: str) -> datetime:
     epilog=ACCESS_EPILOG,
     arguments=(
         Argument("action", choices=[*map(str, Mode), "show", "log", "open-etcd"], help="what to do"),
-        Argument(
-            "--user", metavar="NAME", help='of the log: only what this user, or member/ID, did; "": no certificate'
-        ),
-        Argument("--since", metavar="TIME", type=_moment, help="of the log: from 2h ago, or 2026-12-20T06:00"),
-        Argument("--until", metavar="TIME", type=_moment, help="of the log: up to then"),
+        Argument("--user", metavar="NAME", help='with log: only what this user, or member/ID, did; "": no certificate'),
+        Argument("--since", metavar="TIME", type=_moment, help="with log: the start, as 2h or 2026-12-20T06:00"),
+        Argument("--until", metavar="TIME", type=_moment, help="with log: the end"),
         JSON,
     ),
 )
@@ -331,9 +329,9 @@ HEADINGS = ("entries", "bytes", "sessions", "commands/s")
     arguments=(
         Argument("action", choices=["show", "set", "remove"], nargs="?", default="show", help="what to do (show)"),
         Argument("--user", metavar="NAME", help="the name in the certificate"),
-        Argument("--path", metavar="PATH", help="there, and below it"),
+        Argument("--path", metavar="PATH", help="this path and below"),
         Argument("--entries", type=int, metavar="N", help="of all resources at the path"),
-        Argument("--bytes", type=_size, metavar="N", help="likewise; or a size such as 64MiB"),
+        Argument("--bytes", type=_size, metavar="N", help="at the path, such as 64MiB"),
         Argument("--sessions", type=int, metavar="N", help="of the user"),
         Argument("--commands", type=int, metavar="N", help="a second, of the user or at the path"),
         JSON,

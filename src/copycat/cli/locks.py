@@ -174,7 +174,7 @@ JSON: path, token, session, name and within_ms.
     epilog=RELEASE_EPILOG,
     arguments=(
         Argument("path", metavar="NAME", help="the path of a lock, an election, a semaphore or a queue"),
-        Argument("token", metavar="TOKEN", nargs="?", type=int, help="of the holder; needed where there are several"),
+        Argument("token", metavar="TOKEN", nargs="?", type=int, help="the holder's token, if there are several"),
         JSON,
     ),
 )
@@ -230,7 +230,7 @@ LIMIT = Setting(
     metavar="N",
     parse=number_in(Range(1, 1000)),
     default=20,
-    help="so many items of each list at most (20)",
+    help="the most items in each list (20)",
 )
 
 

@@ -283,7 +283,7 @@ def short_name(type_name: str) -> str:
 GET_EPILOG = f"""\
 example: copycat get users ann --members 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003
 
-Prints the value of a key, or all keys and values of a map; the members of a set; a value or a counter; or how many
+Prints the value of a key, or all keys and values of a map; the elements of a set; a value or a counter; or how many
 items wait in a queue. It shows every write that was acknowledged before, and creates nothing.
 
 Without a majority it waits, unless you read what one member has:
@@ -302,8 +302,8 @@ JSON: key and value; with KEY also version.
     epilog=GET_EPILOG,
     arguments=(
         Argument("path", metavar="MAP", help="the path of a map, or of another resource"),
-        Argument("key", metavar="KEY", nargs="?", help="a key, or a member of a set (all)"),
-        Argument("--prefix", metavar="TEXT", help="only keys, or members, that begin with this"),
+        Argument("key", metavar="KEY", nargs="?", help="a key, or an element of a set (all)"),
+        Argument("--prefix", metavar="TEXT", help="only keys or elements that begin with this"),
         JSON_LINES,
     ),
 )
@@ -397,7 +397,7 @@ JSON: key and previous.
     epilog=REMOVE_EPILOG,
     arguments=(
         Argument("path", metavar="MAP", help="the path of a map, a set or a value"),
-        Argument("key", metavar="KEY", nargs="?", help="which key, or member of a set"),
+        Argument("key", metavar="KEY", nargs="?", help="which key, or element of a set"),
         JSON_LINES,
     ),
 )
@@ -464,7 +464,7 @@ async def _watch(shell: Shell, options: Namespace) -> None:
 RESOURCES_EPILOG = f"""\
 example: copycat resources --members 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003
 
-Prints the path of each resource, its type, and how many keys, members or items it has. Types of your own are shown with
+Prints the path of each resource, its type, and how many entries it has. Types of your own are shown with
 their full names.
 
 JSON: path, type and size; of a queue also set_aside, the number of items that failed too often.

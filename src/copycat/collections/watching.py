@@ -145,7 +145,7 @@ def question(
 
 
 class Listing(AsyncIterator[T]):
-    """Keys, values or members, read a page at a time: `async for key in users.keys()`. `await users.keys()` makes a
+    """Keys, values or elements, read a page at a time: `async for key in users.keys()`. `await users.keys()` makes a
     list of them."""
 
     def __init__(self, items: AsyncGenerator[T, None]) -> None:
@@ -318,11 +318,11 @@ class EntriesMirror(Mirror, Generic[K, V]):
     # -- waiting -------------------------------------------------------------------------------------------------------
 
     async def reached(self, version: int | None = None, *, timeout: Timeout = ...) -> None:
-        """Wait until this copy has everything that was written, by any client, before this call; or up to a `version`,
-        as of an entry or a change.
+        """Wait until this copy has everything that was written, by any client, before this call; or up to the `version`
+        of an entry or a change.
 
-        Raises QueryTimeoutError; ConfigurationError for a version that the cluster has not come to; and why the copy
-        is no longer updated.
+        Raises QueryTimeoutError; ConfigurationError for a version that the cluster has not reached; or the error that
+        stopped the copy.
         """
         self._require_shown()
         if version is not None and self._version >= version:
@@ -338,11 +338,10 @@ class EntriesMirror(Mirror, Generic[K, V]):
     async def wait_for(self, condition: Callable[[Self], object], *, timeout: Timeout = ...) -> None:
         """Wait until `condition(self)` is true: `await local.wait_for(lambda flags: len(flags) >= 3)`.
 
-        It is asked now and at every index that changes something, so it sees each state, however briefly it lasts, but
-        for those that a gap has swallowed.
+        The condition is checked now and after every change, so it sees even brief states, unless changes were missed.
 
         timeout: in seconds; 0: not at all; None, the default: no limit. Raises QueryTimeoutError, what `condition`
-        raises, and why the copy is no longer updated.
+            raises, or the error that stopped the copy.
         """
         await self._wait(partial(is_met, condition, self), self._handle._seconds_to_wait(timeout), "the condition")
 
@@ -439,10 +438,10 @@ class EntriesMirror(Mirror, Generic[K, V]):
 class MapMirror(EntriesMirror[K, V], Mapping[K, V]):
     """A live copy of a map, or of the keys with a prefix: a Mapping, for the body of its `async with`.
 
-    It shows the map as it was at one log index, `version`: some milliseconds ago, or when there was contact with the
-    cluster last. Each iteration shows one moment. When it cannot continue, as when the map was deleted, reading raises
-    why, as it raises ClosedError after the body. Whose user may not read the map any more gets PermissionDeniedError or
-    UnknownResourceError, and the copy again some seconds after the right is back.
+    It shows the map as it was at one log index, `version`: some milliseconds ago, or at the last contact with the
+    cluster. Each iteration shows one moment. If the copy cannot continue, for example because the map was deleted,
+    reading raises that error. After the body it raises ClosedError. If the user loses the right to read, it raises
+    PermissionDeniedError or UnknownResourceError, until some seconds after the right is back.
 
     An entry that this handle cannot read is left out, and logged; asking for its key raises DecodeError.
     """

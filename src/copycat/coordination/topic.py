@@ -130,12 +130,11 @@ class DistributedTopic(Resource, Generic[M], machine=TopicMachine, instead=_INST
     of publishing, which is the same for all; the publisher's own handle too, if it listens. Nothing is kept for later:
     a new listener gets only what is published from then on.
 
-    A message may be about a `key`, which is what a map takes as one. Who listens for that key alone is not sent the
-    others.
+    A message can have a `key`, of the types that a map allows. A listener with a `key` gets only its messages.
 
     Messages are what the serializer encodes, at most 1 MiB, not None. With `DistributedTopic[News]` they arrive as
-    News; those that are none are logged and passed over. Calls raise at once SerializationError, also for
-    what this handle could not read, TooLargeError, ClosedError after `close()`. Futures raise what `Resource` says.
+    News; messages of other types are logged and skipped. Calls raise at once: SerializationError for a message of the
+    wrong type; TooLargeError; ClosedError after `close()`. Futures raise what `Resource` says.
     """
 
     def __init__(self, context: ResourceContext) -> None:
@@ -168,11 +167,12 @@ class DistributedTopic(Resource, Generic[M], machine=TopicMachine, instead=_INST
     def on_message(
         self, callback: Callable[[M], object], *, key: Any = None, on_gap: OnGap | None = None
     ) -> HandoverFuture[Listener[M]]:
-        """Call `callback(message)` with every message published from now on. The result is the Listener, once it is
-        certain to get them. Giving up the wait closes it.
+        """Call `callback(message)` with every message published from now on. The result is a Listener, which is active
+        by then. Cancelling this call closes it.
 
-        key: only of those about this; None: of all.
-        on_gap: called when some may have been missed: the client did not keep up, or lost its session. None: logged.
+        key: only messages with this key; None: all.
+        on_gap: called when some may have been missed, because the client was too slow, or lost its session. None: log
+            it.
         """
         return self._listen(key, callback, on_gap)
 
@@ -202,7 +202,7 @@ class DistributedTopic(Resource, Generic[M], machine=TopicMachine, instead=_INST
     async def messages(self, *, key: Any = None) -> AsyncIterator[M]:
         """The messages published from the first `async for` step on, until the loop is left.
 
-        key: only those about this; None: all.
+        key: only messages with this key; None: all.
 
         Raises ClosedError when the handle or the client is closed, UnknownResourceError when the topic is deleted,
         OverloadedError when the loop falls 65,536 messages behind.

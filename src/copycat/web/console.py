@@ -79,11 +79,11 @@ class Console:
     """Shows the cluster that `cc` belongs to: `app.mount("/copycat", Console(cc))`.
 
     cc: a Copycat, of `copycat` or `copycat.blocking`, which may be opened later; or a RaftServer.
-    allow: called with the ASGI scope of each request, and None to look or the name of an action; whether it may be. It
-        may be a coroutine function. None: callers from this host may look.
-    acts: whether they may also act then: hand over, take snapshots, end sessions.
+    allow: called with the ASGI scope of each request, and the name of an action, or None to look. It returns whether
+        that is allowed. It may be a coroutine function. None: callers from this host may look.
+    acts: whether these callers may also change the leader, take snapshots, end sessions.
 
-    Raises ConfigurationError for what is no Copycat.
+    Raises ConfigurationError if `cc` is not a Copycat.
     """
 
     def __init__(self, cc: Any, *, allow: Allow | None = None, acts: bool = False) -> None:

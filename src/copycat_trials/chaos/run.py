@@ -81,7 +81,7 @@ class Verdict:
 
 
 async def run(directory: Path, settings: Settings) -> Verdict:
-    """All of it. No process is left when this returns or raises.
+    """Run a chaos test. No process is left when this returns or raises.
 
     The directory, which exists and is empty, gets `history.jsonl`, `verdict.json` and `timeline.html`, and what servers
     and clients wrote.

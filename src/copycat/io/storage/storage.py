@@ -80,13 +80,12 @@ class Storage(Buildable):
     max_entry_size: the largest command, with all its arguments.
     cache_size: how much of the newest log is also kept in memory, for members that are a little behind; what they need
         from further back is read from the disk.
-    snapshot_log_size: log between two snapshots; smaller: less disk, faster starts; at the default, a larger state
-        waits for as much log as it takes itself. The next snapshot may come up to a quarter earlier. Then the log
-        before the last but one goes.
-    snapshot_interval: and at least so often, in seconds, if anything was applied since; None: never by time.
+    snapshot_log_size: log between two snapshots; smaller: less disk, faster starts; by default it grows with the data.
+        The next snapshot may come up to a quarter earlier. The log before the previous snapshot is then removed.
+    snapshot_interval: the longest time between two snapshots, if anything was written; in seconds; None: no limit.
     free_space_min: free disk space, in addition to the size of a snapshot, below which commands are refused; 0: never
-        refuse. A leader does everything else. With a quarter of it left, a follower takes no entries. At the default,
-        an eighth of a disk of less than 1 GiB is enough.
+        refuse. Everything else still works. A follower stores no entries with less than a quarter of it. At the
+        default, an eighth of a disk of less than 1 GiB is enough.
     """
 
     block_bytes_min = 0

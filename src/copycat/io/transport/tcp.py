@@ -124,13 +124,13 @@ class TcpTransport(GroupedTransport, Buildable):
     tls: the key and certificate of this process, and the CA that it trusts: a PEM file, a directory, or an
         ssl.SSLContext (see `credentials`). Callers without a certificate of that CA are refused.
     tls_optional: accept connections without TLS as well, and dial both ways, while a cluster moves to TLS.
-    ssl_context: used instead of `tls` to connect, with rules of its own; certificates then name no user.
-    server_ssl_context: used instead of `tls` to listen, likewise.
+    ssl_context: replaces `tls` for outgoing connections; certificates then name no user.
+    server_ssl_context: replaces `tls` for incoming connections.
     insecure: accept connections from other hosts without TLS, on a network that you trust. This is logged.
     max_frame: the largest frame, in bytes.
     max_buffered: bytes that may wait for a peer that does not read; then the connection is closed.
     handshake_timeout: seconds that a caller may take to introduce itself.
-    max_connections: to each listener; the limit of open files (`ulimit -n`) holds, too.
+    max_connections: connections that a port accepts; the limit of open files (`ulimit -n`) holds, too.
     """
 
     def __init__(

@@ -25,10 +25,10 @@ class Problem:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Health:
-    """Whether a process had better be left alone, and whether it should be asked.
+    """The health of a process, for supervisors and load balancers.
 
-    live: a restart would not help; so it is true also while others are missed. ready: reads and writes find a cluster
-    here. why_not: the reason when one of them is false. problems: what is wrong, the worst first.
+    live: a restart would not help. This stays true while other members are missing. ready: this process can serve reads
+        and writes. why_not: the reason when `live` or `ready` is false. problems: what is wrong, the worst first.
     """
 
     live: bool

@@ -25,13 +25,13 @@ R = TypeVar("R")
 
 
 class ConsistencyLevel(enum.IntEnum):
-    """The freshness that the answer to a query must have. It is a minimum: a server may give more.
+    """The minimum freshness of the answer to a query.
 
     LINEARIZABLE: sees every write acknowledged before the query was called. Costs a round to a majority.
-    LINEARIZABLE_LEASE: the same while clocks drift less than a fifth during a lease; answered by the leader alone.
-    SERIALIZABLE: a prefix of the one order of writes, never going back for one client, with its own writes; answered
-        by any server whose knowledge is recent. Behind a leader that is cut off from its majority it may be stale by
-        up to the election timeout plus two heartbeats.
+    LINEARIZABLE_LEASE: sees these writes, too, unless a clock drifts by a fifth during a lease. The leader answers
+        alone.
+    SERIALIZABLE: sees the client's own writes, and never older data than before. Any server with recent data answers.
+        If the leader is cut off from its majority, the data may be as old as the election timeout plus two heartbeats.
     """
 
     SERIALIZABLE = 1
@@ -67,11 +67,11 @@ class Operation(Generic[R]):
 
 
 class Command(Operation[R]):
-    """Changes state; takes effect exactly once, in the order of calls within its session."""
+    """An operation that changes data. It takes effect exactly once, in the order of the calls of its session."""
 
 
 class Query(Operation[R]):
-    """Changes nothing. `consistency` is the level used unless the call names another."""
+    """An operation that only reads. `consistency` is its default consistency level."""
 
     consistency: ClassVar[ConsistencyLevel] = ConsistencyLevel.LINEARIZABLE
 

@@ -45,7 +45,7 @@ NO_RIGHT: Final = Right(0)
 
 
 class Mode(enum.StrEnum):
-    """Whether permissions are asked for: never; only to note what would be refused; for everything."""
+    """The mode of permissions. OFF allows everything, WATCH only notes what would be refused, ON refuses it."""
 
     OFF = "off"
     WATCH = "watch"
@@ -130,8 +130,8 @@ def one_line(text: str) -> str:
 class Quota(NamedTuple):
     """The most that a user, or what is stored at a path, may take; 0: any number.
 
-    What is stored belongs to a path, and who calls is a user: entries and bytes are limited at paths, sessions of
-    users, and commands of both. commands: in a second, on average. The order of the fields is that in the log.
+    Entries and bytes are limited for a path, sessions for a user, and commands for either. commands: in a second, on
+    average. The order of the fields is that in the log.
     """
 
     entries: int = 0
