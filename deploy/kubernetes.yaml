@@ -1,4 +1,4 @@
-# Three members, each on a node and a volume of its own: docs/how-to/deploy.md
+# Three members, each on a node and a volume of its own: docs/how-to/run-in-kubernetes.md
 #
 #   copycat certificates --members copycat-0,copycat-1,copycat-2 --users admin
 #   kubectl create secret generic copycat-tls --from-file certificates/copycat-0.pem \

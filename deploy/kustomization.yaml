@@ -1,4 +1,4 @@
-# The base of your own kustomization: docs/how-to/deploy.md#kubernetes
+# The base of your own kustomization: docs/how-to/run-in-kubernetes.md
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [kubernetes.yaml]

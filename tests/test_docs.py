@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 from copycat.cli.main import NAMES, load, make_parsers
+from copycat.coordination import Term
 from copycat.testing.processes import free_ports
 from tests.wording import decoded
 
@@ -26,7 +27,7 @@ EXAMPLES_TEXT = {
     path.relative_to(EXAMPLES).as_posix(): path.read_text(encoding="utf-8") for path in sorted(EXAMPLES.rglob("*.py"))
 }
 INTERNAL = ("docs/decisions/", "docs/reference/protocol.md")
-WORDS_MAX = 24_000
+WORDS_MAX = 23_635
 PROMPT = ">>> "
 PLUGIN = "copycat_pytest"
 EXPECTED = (
@@ -129,10 +130,10 @@ def test_users_have_no_more_to_read_than_they_can() -> None:
 @pytest.mark.parametrize(
     ("measured", "said"),
     [
-        (r"one write take\? \| ([\d.]+) ms", {"README.md": "{} ms", "docs/when-to-use.md": "{} ms"}),
-        (r"([\d,]+) with 1,024 at once", {"README.md": "{} a second", "docs/when-to-use.md": "{} a second"}),
-        (r"([\d,]+) MiB in each server", {"docs/when-to-use.md": "take {} MiB"}),
-        (r"10,000 take ([\d,]+) %", {"docs/when-to-use.md": "{} % of the leader's processor"}),
+        (r"one write take\? \| ([\d.]+) ms", {"README.md": "{} ms", "docs/faq.md": "{} ms"}),
+        (r"([\d,]+) with 1,024 at once", {"README.md": "{} a second", "docs/faq.md": "{} a second"}),
+        (r"([\d,]+) MiB in each server", {"docs/faq.md": "take {} MiB"}),
+        (r"10,000 take ([\d,]+) %", {"docs/faq.md": "{} % of the leader's processor"}),
     ],
 )
 def test_figures_in_sentences_are_those_that_were_measured(measured: str, said: dict[str, str]) -> None:
@@ -142,6 +143,22 @@ def test_figures_in_sentences_are_those_that_were_measured(measured: str, said: 
 
     for page, sentence in said.items():
         assert sentence.format(f"{figure:,.0f}") in (ROOT / page).read_text(encoding="utf-8")
+
+
+def test_the_sizes_of_machines_follow_from_what_was_measured() -> None:
+    """Each row has ten times the data of the one before. Memory is twice what is in use, within a server's limit."""
+    measured = (ROOT / "benchmarks" / "results" / "README.md").read_text(encoding="utf-8")
+    (found,) = re.findall(r"^\| a server with 1,000,000 keys, .+? \| ([\d,.]+) \|.* ([\d.]+) \|$", measured, re.M)
+    seconds, gibibytes = (
+        float(f"{float(each.replace(',', '')) / unit:.0e}") for each, unit in zip(found, (1000, 1024), strict=True)
+    )
+    page = (ROOT / "docs" / "how-to" / "deploy.md").read_text(encoding="utf-8")
+
+    shown = re.findall(r"^\| \d+ [MG]B \| ([\d.]+) GiB \| (\d+) GiB \| \d+ GB \| (\d+) s \|$", page, re.M)
+
+    assert shown == [
+        (f"{gibibytes * times:g}", f"{gibibytes * times * 2 / 0.8:g}", f"{seconds * times:g}") for times in (1, 10, 100)
+    ]
 
 
 def test_every_module_that_the_protocol_names_is_there() -> None:
@@ -222,7 +239,6 @@ async def test_the_recipes_run_at_the_prompt_in_their_order(
 ) -> None:
     monkeypatch.setattr(sys, "displayhook", display)
     names = await at_the_prompt("\n".join(blocks(ROOT / "docs" / "how-to" / "recipes.md")))
-    names["leading"].cancel()
     await names["cc"].close()
 
     assert [line for line in capsys.readouterr().out.splitlines() if line != "True"] == [
@@ -276,7 +292,9 @@ def test_pages_show_examples_as_they_are() -> None:
     shown = {block: name(page) for page in PAGES for block in blocks(page) if block.startswith('"""')}
 
     assert not [page for block, page in shown.items() if block not in EXAMPLES_TEXT.values()], "copy the example again"
-    assert {text for file, text in EXAMPLES_TEXT.items() if file.startswith(("one_of_us", "with_"))} <= shown.keys()
+    assert {
+        text for file, text in EXAMPLES_TEXT.items() if file.startswith(("one_of_us", "once_", "with_"))
+    } <= shown.keys()
 
 
 def test_pages_show_what_is_new_in_second_releases_as_it_is() -> None:
@@ -295,6 +313,16 @@ def test_pages_show_what_is_new_in_second_releases_as_it_is() -> None:
 
 def test_a_resource_of_ones_own_keeps_its_promise(reader: Reader) -> None:
     assert reader.run(EXAMPLES_TEXT["custom_resource.py"]) == "balance: 50\nrefused: only 50 left\n"
+
+
+def test_the_invoices_of_a_night_are_sent_once_whoever_leads(reader: Reader, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Two leaders follow each other, and each looks twice, on a day that does not change meanwhile."""
+    answers = iter([False, False, True] * 2)
+    monkeypatch.setattr(Term, "wait", lambda *_: next(answers))
+    program = EXAMPLES_TEXT["once_a_night.py"].replace(".keep(", ".run(")
+    program = program.replace("datetime.now(", "datetime(2026, 12, 25, 2, 59, tzinfo=")
+
+    assert [reader.run(program), reader.run(program)] == ["sending the invoices of 2026-12-24\n", ""]
 
 
 def test_raft_without_resources_survives_its_leader(reader: Reader, monkeypatch: pytest.MonkeyPatch) -> None:

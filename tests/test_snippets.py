@@ -4,7 +4,6 @@ import ast
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -12,16 +11,15 @@ import pytest
 
 import copycat
 from copycat import Transaction
-from copycat.atomic import DistributedAtomicValue
 from copycat.collections import DistributedMap
 from copycat.coordination import (
     DistributedGroup,
-    DistributedLeaderElection,
     DistributedLock,
     DistributedLocks,
     DistributedQueue,
+    DistributedReadWriteLock,
+    DistributedSemaphore,
     HeldItem,
-    Term,
     hold_all,
 )
 from tests.test_docs import ROOT, blocks, name
@@ -30,12 +28,12 @@ from tests.web.support import ask
 ENDLESS_S = 0.3
 """What takes longer works until it is cancelled."""
 
+LOCKS = (DistributedLock, DistributedLocks, DistributedReadWriteLock, DistributedSemaphore)
 
 SHOWN: dict[str, set[str]] = {
     "map": {"apply", "reload", "save"},
     "lock": {"put"},
     "queue": set(),
-    "election": {"send_invoices"},
     "group": {"compute"},
 }
 """Pages of resources, and the reader's functions that they call."""
@@ -68,17 +66,11 @@ async def test_what_a_page_shows_beside_its_program_runs(page: str, deeds: set[s
             "scores": await cc.create("scores", DistributedMap[int, str]),
             "sent": await cc.create("sent", DistributedMap[str, bool]),
             "results": await cc.create("results", DistributedMap[int, str]),
-            "done": await cc.create("done", DistributedAtomicValue[str]),
             "lock": await cc.create("lock", DistributedLock),
-            "scheduler": await cc.create("scheduler", DistributedLeaderElection),
             "mail": mail,
             **{each: await cc.create(each, DistributedQueue[str]) for each in ("urgent", "usual", "bulk")},
-            **{
-                each.__name__: each
-                for each in (DistributedLock, DistributedLocks, hold_all, Term, Transaction, asyncio, datetime)
-            },
-            **{each: done.named(each) for each in ("apply", "reload", "send_invoices")},
-            "UTC": UTC,
+            **{each.__name__: each for each in (*LOCKS, hold_all, Transaction, asyncio)},
+            **{each: done.named(each) for each in ("apply", "reload")},
             "report": "r",
             "shard": 1,
             "store": Store(done),

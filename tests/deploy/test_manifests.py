@@ -98,9 +98,11 @@ def test_the_schema_of_kubernetes_takes_each_object() -> None:
         schema.validate(each, "1.32", strict=True)
 
 
-def blocks(page: str, language: str = "") -> list[str]:
-    """The examples on a page, as they are saved or typed."""
-    text = (DEPLOY.parent / "docs" / "how-to" / page).read_text(encoding="utf-8")
+def blocks(language: str = "", section: str = "") -> list[str]:
+    """The examples on the page about Kubernetes, or in one section of it, as they are saved or typed."""
+    text = (DEPLOY.parent / "docs" / "how-to" / "run-in-kubernetes.md").read_text(encoding="utf-8")
+    if section:
+        text = text.partition(f"\n## {section}\n")[2].partition("\n## ")[0]
     found = re.findall(rf"^( *)```{language}\n(.*?)^ *```$", text, re.MULTILINE | re.DOTALL)
     return [dedent(block) for _, block in found]
 
@@ -111,8 +113,8 @@ def test_the_kustomization_of_the_pages_makes_three_members_and_then_five(tmp_pa
     shutil.copytree(DEPLOY, tmp_path / "deploy")
     (tmp_path / "mine").mkdir()
     saved = ""
-    for page, count in (("deploy.md", 3), ("grow-in-kubernetes.md", 5)):
-        saved += next(block for block in blocks(page, "yaml"))
+    for block, count in zip(blocks("yaml"), (3, 5), strict=True):
+        saved += block
         (tmp_path / "mine" / "kustomization.yaml").write_text(saved)
         done = subprocess.run(
             ["kubectl", "kustomize", str(tmp_path / "mine")], capture_output=True, text=True, timeout=150, check=False
@@ -128,15 +130,13 @@ def test_the_kustomization_of_the_pages_makes_three_members_and_then_five(tmp_pa
 
 
 @pytest.mark.skipif(which("kubectl") is None, reason="needs kubectl")
-@pytest.mark.parametrize(
-    "page", ["grow-in-kubernetes.md", "replace-a-volume-in-kubernetes.md", "renew-certificates-in-kubernetes.md"]
-)
-def test_the_secret_of_a_page_has_a_certificate_for_each_pod(page: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("section", ["Grow to five members", "Replace a lost volume", "Renew certificates"])
+def test_the_secret_of_a_page_has_a_certificate_for_each_pod(section: str, tmp_path: Path) -> None:
     """With files in the place of certificates, and nothing applied."""
     yaml: Any = pytest.importorskip("yaml", reason="needs PyYAML: pip install pyyaml")
     (command,) = [
         line.partition(" | ")[0]
-        for block in blocks(page)
+        for block in blocks(section=section)
         for line in block.replace("\\\n", "").splitlines()
         if line.startswith("kubectl create secret")
     ]
@@ -145,7 +145,7 @@ def test_the_secret_of_a_page_has_a_certificate_for_each_pod(page: str, tmp_path
         (tmp_path / "certificates" / name).write_text(name)
     environment = clean_environment() | {"KUBECONFIG": "/dev/null"}
     made = subprocess.check_output(shlex.split(command), cwd=tmp_path, env=environment, text=True, timeout=150)
-    count = 5 if page.startswith("grow") else 3
+    count = 5 if section.startswith("Grow") else 3
     assert sorted(yaml.safe_load(made)["data"]) == [f"copycat-{at}.pem" for at in range(count)]
 
 

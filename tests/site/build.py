@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from tests.releases.interface import DOCUMENTED
 from tests.site import search
-from tests.site.menu import MENU, Entries
+from tests.site.menu import MENU, MOVED, Entries
 
 ROOT: Final = Path(__file__).parents[2]
 HERE: Final = Path(__file__).parent
@@ -23,10 +23,12 @@ PLACES: Final = {
     "docs/README.md": "contents.md",
     "ARCHITECTURE.md": "architecture.md",
     "CHANGELOG.md": "changelog.md",
+    "CONTRIBUTING.md": "internals/contributing.md",
     "tests/reliability.md": "internals/reliability.md",
     "tests/promises.md": "internals/promises.md",
     "tests/paper/README.md": "internals/paper.md",
     "benchmarks/results/README.md": "internals/benchmarks.md",
+    "benchmarks/results/others.md": "internals/measurements.md",
 }
 """Where the site has pages that lie elsewhere; those in docs/ keep their paths."""
 
@@ -42,6 +44,16 @@ PALETTE: Final = [
 LINK: Final = re.compile(r"(?<=\]\()(?!https?:|#)([^)#\s]+)(#[^)\s]*)?(?=\))")
 PICTURES: Final = {".png", ".svg"}
 LANGUAGES: Final = {".py": "python", ".yaml": "yaml", ".json": "json", ".service": "ini", ".md": "markdown"}
+
+FORWARD: Final = """\
+<!doctype html>
+<html lang="en">
+<meta charset="utf-8">
+<title>Moved</title>
+<script>location.replace("{target}".includes("#") ? "{target}" : "{target}" + location.hash)</script>
+<p>This page has <a href="{target}">moved</a>.</p>
+"""
+"""The page at a former address. A page that was only renamed keeps its sections."""
 
 
 class Site:
@@ -166,6 +178,15 @@ def filled(entries: Entries, more: dict[str, Entries]) -> Entries:
     ]
 
 
+def forward(site: Path) -> None:
+    """Let the former addresses of pages lead to the new ones."""
+    for old, new in MOVED.items():
+        page = site / old.replace(".md", ".html")
+        page.parent.mkdir(parents=True, exist_ok=True)
+        target = relpath(new.replace(".md", ".html"), f"{old}/..")
+        page.write_text(FORWARD.format(target=target), encoding="utf-8")
+
+
 def main(folder: Path) -> int:
     folder.mkdir(parents=True, exist_ok=True)
     Site(folder).write()
@@ -175,6 +196,7 @@ def main(folder: Path) -> int:
     )
     if not done.returncode:
         search.arrange(folder / "site")
+        forward(folder / "site")
         sys.stdout.write(f"open {folder / 'site' / 'index.html'}\n")
     return done.returncode
 

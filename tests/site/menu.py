@@ -11,58 +11,65 @@ def _pages(folder: str, *names: str) -> Entries:
 
 
 MENU: Final[Entries] = [
-    {"Start": "index.md"},
-    "when-to-use.md",
-    {"Tutorial": "tutorial.md"},
+    {"Start": ["index.md", "how-to/run-on-one-worker.md", "tutorial.md", "when-to-use.md", "ways-to-run.md", "faq.md"]},
     {
-        "Ways to run it": [
-            "ways-to-run.md",
-            *_pages("how-to", "run-on-one-worker", "share-a-directory", "embed-a-replica", "use-copycat-without-async"),
-            *_pages("how-to", "use-celery", "use-django", "use-channels", "limit-rates", "write-a-plug-in"),
+        "Guides": [
+            *_pages("how-to", "share-a-directory", "use-copycat-without-async"),
+            *_pages("how-to", "use-celery", "use-django", "use-channels", "limit-rates", "run-postgresql-with-patroni"),
+            *_pages("how-to", "write-a-plug-in", "recipes", "handle-errors"),
+            "topics/sessions.md",
+            *_pages("how-to", "use-transactions", "choose-a-consistency-level", "store-your-own-types"),
+            *_pages("how-to", "test-your-program", "test-a-state-machine", "test-under-faults"),
         ]
     },
     {
         "Resources": [
             *_pages("resources", "lock", "election", "map", "set", "value", "counter", "cache", "queue", "topic"),
-            *_pages("resources", "group", "semaphore", "read-write-lock", "etcd"),
-            *_pages("how-to", "write-a-resource", "change-a-state-machine", "three-services"),
+            *_pages("resources", "group", "etcd"),
+            *_pages("how-to", "write-a-resource", "change-a-state-machine", "state-machine-examples"),
         ]
     },
     {
-        "How to": [
-            *_pages("how-to", "recipes", "handle-errors", "use-transactions", "choose-a-consistency-level"),
-            *_pages("how-to", "store-your-own-types", "test-your-program", "test-a-state-machine", "test-under-faults"),
-            *_pages("how-to", "run-postgresql-with-patroni"),
-        ]
-    },
-    {
-        "Operate": [
-            *_pages("how-to", "deploy", "secure-a-cluster", "use-the-shell", "use-the-console", "watch-a-cluster"),
-            *_pages("how-to", "runbooks", "change-members", "upgrade-a-cluster", "back-up-and-restore"),
-            *_pages("how-to", "export-and-import", "share-a-cluster-among-teams", "spread-over-regions"),
-            *_pages("how-to", "bound-disk-and-start"),
-            *_pages("how-to", "grow-in-kubernetes", "replace-a-volume-in-kubernetes"),
-            *_pages("how-to", "renew-certificates-in-kubernetes"),
-            *_pages("topics", "sessions", "durability", "security", "logging"),
+        "Operation": [
+            *_pages("how-to", "deploy", "run-in-kubernetes", "runbooks", "secure-a-cluster"),
+            "topics/security.md",
+            *_pages("how-to", "share-a-cluster-among-teams", "use-the-shell", "use-the-console", "watch-a-cluster"),
+            "topics/logging.md",
+            *_pages("how-to", "change-members", "upgrade-a-cluster", "spread-over-regions", "limit-disk-and-memory"),
+            *_pages("how-to", "back-up-and-restore", "export-and-import"),
+            "topics/durability.md",
         ]
     },
     {
         "Reference": [
-            *_pages("reference", "performance", "limits", "settings", "command-line", "python", "messages", "refusals"),
-            *_pages("reference", "coming-from", "promises", "glossary"),
+            *_pages("reference", "python", "command-line", "settings", "messages", "refusals", "limits", "performance"),
+            *_pages("reference", "promises", "glossary", "coming-from"),
             {"Changelog": "changelog.md"},
-        ]
-    },
-    {"API": []},  # filled with a page for each documented module
-    {
-        "Internals": [
-            {"Architecture": "architecture.md"},
-            "reference/protocol.md",
-            *_pages("internals", "reliability", "promises", "paper", "benchmarks"),
-            {"Decisions": []},  # filled with those there are
+            {"API": []},  # filled with a page for each documented module
+            {
+                "For contributors": [
+                    {"Contributing": "internals/contributing.md"},
+                    {"Architecture": "architecture.md"},
+                    "reference/protocol.md",
+                    *_pages("internals", "reliability", "promises", "paper", "benchmarks", "measurements"),
+                    {"Decisions": []},  # filled with those there are
+                ]
+            },
         ]
     },
 ]
+
+MOVED: Final = {
+    "how-to/bound-disk-and-start.md": "how-to/limit-disk-and-memory.md",
+    "how-to/embed-a-replica.md": "ways-to-run.md#run-a-cluster-inside-your-programs",
+    "how-to/grow-in-kubernetes.md": "how-to/run-in-kubernetes.md#grow-to-five-members",
+    "how-to/renew-certificates-in-kubernetes.md": "how-to/run-in-kubernetes.md#renew-certificates",
+    "how-to/replace-a-volume-in-kubernetes.md": "how-to/run-in-kubernetes.md#replace-a-lost-volume",
+    "how-to/three-services.md": "how-to/state-machine-examples.md",
+    "resources/read-write-lock.md": "resources/lock.md#read-write-lock",
+    "resources/semaphore.md": "resources/lock.md#semaphore",
+}
+"""Former addresses of pages, and where they lead now."""
 
 
 def pages_in(entries: Entries) -> Iterator[str]:

@@ -49,6 +49,17 @@ PAGES: Final = {
     "rollback": "how-to/upgrade-a-cluster",
     "prometheus scrape": "how-to/watch-a-cluster",
     "stuck lock": "how-to/use-the-console",
+    "firewall": "how-to/deploy",
+    "kubernetes": "how-to/run-in-kubernetes",
+    "renew certificate": "how-to/secure-a-cluster",
+    "disk full": "how-to/limit-disk-and-memory",
+    "hardware requirements": "how-to/deploy",
+    "odd number of members": "faq",
+    # everyone who writes a program
+    "nightly job": "how-to/run-on-one-worker",
+    "semaphore": "resources/lock",
+    "fencing token": "resources/lock",
+    "unit test": "how-to/test-your-program",
     # messages, pasted
     "refused, and certainly not applied": "reference/messages",
     "this would block the event loop": "reference/messages",

@@ -1,8 +1,17 @@
-"""Every link on the site leads somewhere there."""
+"""Every link on the site leads somewhere there, and every page fits the screen."""
 
 from pathlib import Path
 
-from tests.site.build import LINK, Site
+import pytest
+
+from tests.site import look
+from tests.site.build import LINK, ROOT, Site
+from tests.site.menu import MENU, MOVED
+from tests.site.test_search import needs_site
+from tests.test_project import anchors
+from tests.web.browser import MISSING, Browser
+
+needs_browser = pytest.mark.skipif(bool(MISSING), reason=f"needs {' and '.join(MISSING)}")
 
 
 def test_every_link_leads_to_a_page_or_a_picture_that_is_there(tmp_path: Path) -> None:
@@ -16,3 +25,35 @@ def test_every_link_leads_to_a_page_or_a_picture_that_is_there(tmp_path: Path) -
         if "`````" not in page.read_text(encoding="utf-8") and not (page.parent / found[1]).exists()
     }
     assert missing == set()
+
+
+def test_the_menu_has_five_groups_and_so_has_the_list_of_pages() -> None:
+    listed = (ROOT / "docs" / "README.md").read_text(encoding="utf-8").splitlines()
+    groups = [title for each in MENU for title in each]
+
+    assert groups == ["Start", "Guides", "Resources", "Operation", "Reference"]
+    assert [line.removeprefix("## ") for line in listed if line.startswith("## ")] == groups
+
+
+@pytest.mark.parametrize("old", MOVED)
+def test_a_page_that_has_moved_is_at_its_new_address_only(old: str) -> None:
+    page, _, section = MOVED[old].partition("#")
+
+    assert not (ROOT / "docs" / old).exists()
+    assert section in {"", *anchors(ROOT / "docs" / page)}
+
+
+@needs_site
+@needs_browser
+@pytest.mark.long
+def test_in_a_browser_old_addresses_lead_to_new_ones_and_pictures_fit() -> None:
+    """`python -m tests.site.look` looks at all pages."""
+    with Browser() as browser:
+        for old, new in (
+            ("resources/semaphore.html", "resources/lock.html#semaphore"),
+            ("how-to/three-services.html#scheduler", "how-to/state-machine-examples.html#scheduler"),
+        ):
+            browser.open(f"{look.SITE.as_uri()}/{old}")
+            assert browser.wait_for("location.href.endsWith(arguments[0])", new)
+
+        assert [*look.faults(browser, look.SITE / "how-to" / "deploy.html")] == []

@@ -1,0 +1,79 @@
+"""Open every page of the built site in Chromium: `python -m tests.site.look [FOLDER]`, after `make docs`.
+
+It reports what is cut off on a phone or a desktop, and links and pictures that lead nowhere. With a folder, it saves a
+screenshot of each page that has a picture there.
+"""
+
+import re
+import sys
+from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
+from typing import Final
+from urllib.parse import unquote, urlsplit
+
+from tests.site.menu import MOVED
+from tests.web.browser import Browser
+
+SITE: Final = Path(__file__).parents[2] / "dist" / "manual" / "site"
+WIDTHS: Final = (360, 1280)
+
+CUT_OFF: Final = """
+    const article = document.querySelector("article"), edge = document.documentElement.clientWidth + 1;
+    const scrolls = each => each !== article &&
+        (/auto|scroll/.test(getComputedStyle(each).overflowX) || scrolls(each.parentElement));
+    const beyond = [...article.querySelectorAll("*")].filter(each =>
+        each.getBoundingClientRect().right > edge && !each.matches(".headerlink") && !scrolls(each.parentElement));
+    const found = beyond.map(each => each.textContent.trim().slice(0, 60) || each.tagName);
+    return edge > arguments[0] + 1 ? ["the page is wider than the screen", ...found] : found;
+"""
+"""What reaches beyond the screen, unless it is in something that scrolls, as programs and tables do."""
+
+LINKS: Final = "return [...document.querySelectorAll('article a[href]')].map(each => each.href)"
+PICTURES: Final = "return [...document.querySelectorAll('article img')].map(each => [each.src, each.naturalWidth > 0])"
+
+
+def pages() -> list[Path]:
+    """All but those that only lead to a new address."""
+    others = {SITE / "404.html", *(SITE / each.replace(".md", ".html") for each in MOVED)}
+    return sorted(set(SITE.rglob("*.html")) - others)
+
+
+@cache
+def anchors(page: Path) -> frozenset[str]:
+    return frozenset(["", *re.findall(r'\bid="([^"]+)"', page.read_text(encoding="utf-8"))])
+
+
+def is_dead(link: str) -> bool:
+    """Whether a link within the site leads nowhere. Links to other sites are not followed."""
+    parts = urlsplit(link)
+    target = Path(unquote(parts.path))
+    return parts.scheme == "file" and not (target.is_file() and unquote(parts.fragment) in anchors(target))
+
+
+def faults(browser: Browser, page: Path, screenshots: Path | None = None) -> Iterator[str]:
+    """What is wrong with a page, at each width."""
+    browser.open(page.as_uri())
+    yield from (f"dead link: {link}" for link in sorted(set(browser.run(LINKS))) if is_dead(link))
+    pictures = dict(browser.run(PICTURES))
+    yield from (f"no picture: {source}" for source, is_there in pictures.items() if not is_there)
+    for width in WIDTHS:
+        browser.look(width=width)
+        yield from (f"cut off at {width}: {each}" for each in browser.run(CUT_OFF, width)[:3])
+        if screenshots and pictures:
+            (screenshots / f"{page.stem}-{width}.png").write_bytes(browser.picture(whole=True))
+
+
+def main(screenshots: Path | None) -> int:
+    if not (every := pages()):
+        sys.exit("there is no site: make docs")
+    if screenshots:
+        screenshots.mkdir(parents=True, exist_ok=True)
+    with Browser() as browser:
+        found = [f"{page.relative_to(SITE)}: {each}" for page in every for each in faults(browser, page, screenshots)]
+    sys.stdout.write("\n".join([*found, f"{len(every)} pages, {len(found)} faults\n"]))
+    return bool(found)
+
+
+if __name__ == "__main__":
+    sys.exit(main(Path(sys.argv[1]) if sys.argv[1:] else None))
