@@ -295,7 +295,7 @@ async def _(scene: Scene, runbook: Runbook) -> None:
     for name in scene.members:
         shutil.copy(scene.home / "certificates" / f"{name}.pem", scene.home / f"{name}.pem")
     await scene.until(lambda found: "'certificate_ends'" not in str(found["b"]["problems"]), "the end of the problem")
-    assert "certificate" in await scene.type([*runbook.command("status", "until when they are")])
+    assert "certificate" in await scene.type([*runbook.command("status", "shows the new date")])
     runbook.pass_over("If the message names `--etcd-tls`")
 
 
