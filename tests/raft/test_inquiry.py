@@ -27,7 +27,7 @@ from copycat.io.transport.tcp import TcpTransport
 from copycat.io.transport.transport import Connection, Transport
 from copycat.raft.client.backup import fetch_backup
 from copycat.raft.client.client import RaftClient
-from copycat.raft.inquiry import SINCE, administer, change_members, in_words
+from copycat.raft.inquiry import SINCE, administer, ask_access, ask_change, ask_status, change_members, in_words
 from copycat.raft.protocol.levels import OWN
 from copycat.raft.protocol.members import Change, ChangeRequest, Member
 from copycat.raft.protocol.rights import Act
@@ -99,6 +99,33 @@ async def test_a_server_that_does_not_tell_its_status_is_told_apart() -> None:
             await after_it_asked(lambda: cluster.a.connections[0].close())
         with pytest.raises(ProtocolError, match="a:1: its status cannot be read"):
             await after_it_asked(lambda: cluster.a.tell(HEADER_STATUS.pack(Tag.STATUS_ANSWER, 1) + b"\x01"))
+
+
+@pytest.mark.parametrize(
+    "ask",
+    [
+        lambda transport, address: ask_status(transport, address, 30),
+        lambda transport, address: ask_change(transport, address, ChangeRequest(Change.REMOVE, "c"), 30),
+        lambda transport, address: ask_access(transport, address, AccessRequest(Act.SHOW, []), 30),
+    ],
+    ids=["status", "members", "administration"],
+)
+@virtual
+async def test_a_connection_that_ends_with_its_greeting_is_noticed_at_once(
+    ask: Callable[[Transport, Address], Awaitable[object]],
+) -> None:
+    """As when the cluster of that server forms just then."""
+
+    class Hasty(LocalTransport):
+        async def connect(self, *arguments: Any, **more: Any) -> Connection:
+            connection = await super().connect(*arguments, **more)
+            connection.close()
+            await turn()
+            return connection
+
+    async with Cluster() as cluster:
+        with pytest.raises(ConnectError, match="a:1: closed the connection"):
+            await ask(Hasty(cluster.registry), Address("a", 1))
 
 
 class Unwelcoming(TcpTransport):

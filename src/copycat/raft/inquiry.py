@@ -122,6 +122,8 @@ async def _ask(transport: Transport, address: Address, question: bytes, tag: Tag
         async with asyncio.timeout(timeout):
             connection = await transport.connect(address, HELLO, take, timeout=timeout)
             connection.on_close.append(lost)
+            if connection.is_closed:
+                lost(connection, None)
             connection.send(question)
             return await answer
     except TimeoutError:
