@@ -178,8 +178,8 @@ async def low_space(cluster: SimulatedCluster, runbook: Runbook) -> None:
     assert (await begun(cluster, "low_space")).member == "a"
     await type_in(cluster, runbook.command("member transfer"))
     await write(cluster, 3)
-    cluster.nodes["a"].disk.free_bytes = 100
     await type_in(cluster, ["member", "transfer", "a"])
+    cluster.nodes["a"].disk.free_bytes = 100
     writing = asyncio.ensure_future(write(cluster, 3))
     await cluster.until(
         lambda: "finds no room on the disk" in problems(cluster, "low_space")[0].text, 30, "a full disk"
