@@ -393,7 +393,7 @@ class EtcdModel(Model[EtcdState]):
 
 
 class GroupModel(Model[frozenset[Hashable]]):
-    """The members of a group, as of DistributedGroup: each says something of itself that no other ever does.
+    """A DistributedGroup in which each process has a unique info.
 
     `join` and `leave` of what one says. `members`: the result is a list of what all say who are there. Who has lost its
     session is away for a while, so some may be missing; but none is there that has yet to join, or has left.
