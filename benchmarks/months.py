@@ -35,7 +35,7 @@ from copycat.testing.processes import LocalCluster
 
 ORDERS, BACKUPS, RESTARTS, SECONDS = 300_000, 500, 100, 2 * 60 * 60
 AT_ONCE = 25  # orders, of one client
-LOG_MIB = 1  # between two snapshots: with those for backups there are about 1,000
+LOG_SIZE = "512KiB"  # between two snapshots: with those for backups there are about 1,000
 RECEIPT_SECONDS = 20
 SAMPLES = 100
 GROWTH_MAX = 1.1
@@ -57,7 +57,7 @@ class Members(LocalCluster):
     """Three that take snapshots often."""
 
     def command(self, name: str) -> list[str]:
-        return [*super().command(name), "--snapshot-log-size", str(LOG_MIB)]
+        return [*super().command(name), "--snapshot-log-size", LOG_SIZE]
 
 
 class Shop:
