@@ -74,7 +74,7 @@ class OperationMethod(Method, Generic[P, R]):
 
 
 class CommandMethod(OperationMethod[P, R]):
-    """One that changes the state."""
+    """A method that is a command."""
 
     if TYPE_CHECKING:
 
@@ -82,7 +82,7 @@ class CommandMethod(OperationMethod[P, R]):
 
 
 class QueryMethod(OperationMethod[P, R]):
-    """One that changes nothing."""
+    """A method that is a query."""
 
     if TYPE_CHECKING:
 
@@ -143,9 +143,9 @@ def command(
     since, until: the first version of the class that has it, and the first that does not any more; see
         `StateMachine.upgrade`.
     needs: the rights that a user must have at the resource's path, where the cluster has permissions.
-    check: a method above this one, with the same parameters. In a transaction it is called before anything is done, to
-        raise what speaks against this command; it changes nothing. One command of a transaction may lack a check.
-    frees: whether it does nothing but remove, or lets others do so: members that are short of memory take it still.
+    check: a method above this one, with the same parameters. In a transaction it is called before anything is done, and
+        raises an error if this command must not run; it changes nothing. One command of a transaction may lack a check.
+    frees: whether it does nothing but remove, or lets others do so: members that are short of memory still accept it.
 
     The class is refused, with a ConfigurationError that says what to write, when the method cannot be a command.
     """

@@ -78,7 +78,7 @@ NUMBER_BYTES_MAX: Final = 9  # of canonical bytes of 64 bits
 
 
 def check_number(number: Any) -> int:
-    """The number, for a call. Raises ConfigurationError for what is no such int."""
+    """The number, for a call. Raises ConfigurationError unless it is an int of 64 bits."""
     if number.__class__ is not int or not NUMBER_MIN <= number <= NUMBER_MAX:
         raise ConfigurationError(f"a counter takes an int of 64 bits, not {number!r}")
     return int(number)

@@ -51,8 +51,8 @@ class Commit:
     """One operation as it is applied.
 
     index: its place in the log; for a query, the last index applied.
-    time: what the leader's wall clock showed when it was appended, in milliseconds since 1970, never decreasing: for
-        people to read. Spans are measured in log time, with `Executor.time`.
+    time: what the leader's wall clock showed when it was appended, in milliseconds since 1970, never decreasing; only
+        for display. Spans are measured in log time, with `Executor.time`.
     session: whose operation it is.
     instance: the handle within the session it came through; two handles are two participants.
     """
@@ -363,11 +363,10 @@ class StateMachine:
     with methods that are operations has its own name unless it says another.
 
     errors: classes of exceptions that programs get as themselves, and not as an ApplicationError, when an operation
-    raises them: `class Bank(StateMachine, errors=[OverdrawnError])`. They are made again there, with the text only, and
-    so are errors of their subclasses.
+    raises them: `class Bank(StateMachine, errors=[OverdrawnError])`. The caller gets a new error of that class or
+    subclass, with the text only.
 
-    A class with `__len__` says by that how many entries it holds, which quotas limit; else the members of its annotated
-    dicts, lists and sets count.
+    Quotas count the elements of its annotated dicts, lists and sets, or use `__len__` if the class has one.
 
     Another version is another type, unless the class can run the earlier ones too: `version=3, upgrades=1` continues
     with resources of version 1, as they were, and becomes version 3 when every member has this class; see `upgrade`.
@@ -428,10 +427,10 @@ class StateMachine:
         """Register every operation."""
 
     def upgrade(self, version: int) -> None:
-        """From here in the log on this resource is of `version`: bring what is new in it into being.
+        """Set the attributes that are new in `version`, which this resource has from now on.
 
         Called on every member at one index, for each version after the first, one after another; for a resource that is
-        created later, right after `configure`. It may publish and set timers. What it raises is logged and passed over.
+        created later, right after `configure`. It may publish and set timers. What it raises is logged and ignored.
         """
 
     def register(self, session: Session) -> None:
@@ -456,11 +455,10 @@ class StateMachine:
     def snapshot(self) -> Iterable[Any]:
         """The state, in parts that a serializer encodes. `restore` is handed equal ones.
 
-        It must be handed over quickly: nothing else happens meanwhile. A list is encoded at once, which suits a
-        small state. An iterator is asked for its parts a few at a time while commands continue, so it must go over
-        copies made here: `return iter_parts(self.entries.copy().items())`, of entries that are replaced rather than
-        changed. Parts of some kilobytes are best. Their order must be the same on every replica: that of a dict is,
-        that of a set is not.
+        Return quickly, because nothing else happens meanwhile. A list is encoded at once, which suits a small state. An
+        iterator is asked for its parts a few at a time while commands continue, so it must go over copies made here:
+        `return iter_parts(self.entries.copy().items())`, of entries that are replaced rather than changed. Parts of
+        some kilobytes are best. Their order must be the same on every replica: that of a dict is, that of a set is not.
 
         Without an override this is every attribute annotated in the body of the class, as `accounts: dict[str, int]`.
         No command is applied until all are encoded, or copied: that is quicker for dicts and lists of plain values, and

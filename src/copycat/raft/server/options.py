@@ -26,14 +26,15 @@ LEVEL_AFTER_SECONDS = 600.0  # after an upgrade, to see whether to go back
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerLimits:
-    """Sizes in bytes, times in milliseconds. Raises ConfigurationError for a limit that is not positive.
+    """The limits of a server. Sizes are in bytes, times in ms. Raises ConfigurationError for a limit that is not
+    positive.
 
     max_block_bytes: a turn's commands are cut into blocks of about this size; a larger batch makes a block alone.
     max_batch_bytes: the most one client sends as a batch: its largest command, or many small ones.
     max_pending_bytes: commands that wait for the disk; beyond, it refuses them, and clients come back later.
     max_held_bytes: frames that came before this leader was ready, or before it knew that it leads.
     max_waiting_queries: queries that wait for a state to be reached.
-    session_timeout_ms_min, session_timeout_ms_max: what a client may ask for.
+    session_timeout_ms_min, session_timeout_ms_max: the range of clients' session timeouts.
     """
 
     max_block_bytes: int = 256 << 10
@@ -73,7 +74,7 @@ class MemberOptions(Options):
     transport: instead of TCP, and of `tls`.
     config: times of consensus. limits: what is taken from clients.
     join: with a new directory: join the cluster of the other `members`. One or some of them are enough; without it,
-        they form a new cluster. vote: ask for a vote, as soon as it is level; False: it stays without one.
+        they form a new cluster. vote: ask for a vote, as soon as it has caught up; False: it stays without one.
     check_interval: seconds between two comparisons of all members' states, while this member is the leader; 0: this
         member never compares. One whose state differs halts. With 0 it also starts with a state that was found to
         differ.
