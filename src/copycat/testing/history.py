@@ -54,7 +54,8 @@ UNSTATED: Final[Any] = _Unstated()
 
 
 class HistoryError(UsageError, ValueError):
-    """A history that cannot have happened, or a file that is none. `line` counts from 1; 0: no line of a file."""
+    """A history that cannot have happened, or a file that is not a history. `line` counts from 1; 0: no line of a
+    file."""
 
     def __init__(self, message: str, *, line: int = 0) -> None:
         super().__init__(f"line {line}: {message}" if line else message)
@@ -63,7 +64,7 @@ class HistoryError(UsageError, ValueError):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Event:
-    """One line. `key` None: the resource has no parts. `value` UNSTATED: an answer that is not known."""
+    """One line of a history. `key` None: the resource has no parts. `value` UNSTATED: an answer that is not known."""
 
     time: int
     process: int | str

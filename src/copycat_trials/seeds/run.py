@@ -111,7 +111,7 @@ def run_seed(
     actions: Sequence[Action] | None = None,
     options: Mapping[str, Any] | None = None,
 ) -> Report:
-    """Simulate what this seed draws, with faults for so long. Always returns: what went wrong is in the report.
+    """Simulate the cluster, work and faults of a seed. Always returns: what went wrong is in the report.
 
     settings and actions are given instead of drawn, for example from a `script`. options: more of each RaftServer.
     """

@@ -130,7 +130,7 @@ def _action_text(action: Action) -> str:
 
 
 def parse(text: str) -> Script:
-    """The script. Raises ScriptError, which names the line."""
+    """Parse a script. Raises ScriptError, which names the line."""
     about: list[str] = []
     found: dict[str, Any] = {}
     actions: list[tuple[int, Action]] = []

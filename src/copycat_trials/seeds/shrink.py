@@ -46,7 +46,8 @@ def shrink(
     run: Callable[[Script], Report] = Script.run,
     tell: Callable[[str], object] = lambda _: None,
 ) -> Script:
-    """A smaller script that fails as `script` does, by as many runs at most; its first problem says how that is.
+    """Find a smaller script that fails as `script` does, in a limited number of runs; its first problem says how that
+    is.
 
     tell: called with every step. Raises UsageError when `script` does not fail.
     """

@@ -10,7 +10,8 @@ NEVER = 1 << 62
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RaftConfig:
-    """Times in milliseconds, sizes in bytes. Raises ConfigurationError when the times contradict each other.
+    """The timing of Raft. Times are in ms, sizes in bytes. Raises ConfigurationError when the times contradict each
+    other.
 
     election_timeout_ms: time without a leader until an election begins; the same for all members, and at least five
         times the round trip between them. A follower campaigns after a random 1 to 2 times this; a leader that hears no
