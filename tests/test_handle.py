@@ -18,6 +18,7 @@ from copycat.errors import (
 )
 from copycat.handle import Copycat
 from copycat.resource.operations import CATALOG, CREATE
+from copycat.testing import local_client
 from tests.resource.harness import LocalClient, Replicas, connect
 from tests.resource.machines import Bank, BankAccount, Counter
 
@@ -106,7 +107,7 @@ async def test_what_is_no_path_is_refused_before_it_is_sent(
     ):
         with pytest.raises(error, match=message):
             await call()
-    client: Any = cc._client
+    client = local_client(cc)
     assert client.calls == []
 
 
@@ -132,7 +133,7 @@ async def test_a_mistaken_level_is_told(cc: Copycat) -> None:
 
 
 async def test_a_resource_of_a_newer_encoding_is_refused(cc: Copycat) -> None:
-    client: Any = cc._client
+    client = local_client(cc)
     await client.command(CATALOG, 0, CREATE, ("a", "test.counter", 1, 2))
 
     with pytest.raises(ResourceTypeError, match="created with encoding version 2; this process knows 1: upgrade it"):
@@ -141,7 +142,7 @@ async def test_a_resource_of_a_newer_encoding_is_refused(cc: Copycat) -> None:
 
 async def test_deadlines_are_the_calls_or_the_copycats(replicas: Replicas) -> None:
     cc = await connect(replicas, timeout=9)
-    client: Any = cc._client
+    client = local_client(cc)
     await cc.exists("a")
     await cc.exists("a", timeout=2)
     await cc.create("a", Counter, timeout=None)

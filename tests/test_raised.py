@@ -24,7 +24,7 @@ from copycat.coordination import (
     HeldItem,
     hold_all,
 )
-from copycat.testing import Replicas, connect
+from copycat.testing import Replicas, connect, local_client
 from copycat.util.tasks import Contained
 from tests.coordination.support import turns
 
@@ -131,15 +131,15 @@ async def hear_of_a_gap(cc: Copycat, trip: Trip) -> None:
     news = await cc.create("news", DistributedTopic[int])
     await news.on_message(lambda _: None, on_gap=trip)
     for _ in (1, 2):
-        cc._client.expire()  # type: ignore[attr-defined]  # a LocalClient
+        local_client(cc).expire()
         await turns()
     assert len(trip.calls) == 2
 
 
 async def hear_of_states(cc: Copycat, trip: Trip) -> None:
     cc.on_state_change(trip)
-    cc._client.suspend()  # type: ignore[attr-defined]  # a LocalClient
-    cc._client.resume()  # type: ignore[attr-defined]
+    local_client(cc).suspend()
+    local_client(cc).resume()
     assert len(trip.calls) == 2
 
 

@@ -19,6 +19,7 @@ from copycat.errors import (
 )
 from copycat.handle import Copycat
 from copycat.resource import ConsistencyLevel, PersistenceMode
+from copycat.testing import local_client
 from tests.resource.harness import LocalClient, Replicas, connect, expiring
 
 EPHEMERAL = PersistenceMode.EPHEMERAL
@@ -235,7 +236,7 @@ async def test_ephemeral_entries_go_when_their_session_ends(replicas: Replicas, 
     await mine.put("stays", 1)
     await theirs.put("theirs", 1, mode=EPHEMERAL)
 
-    client: Any = first._client
+    client = local_client(first)
     replicas.end(client.session, expired=expired)
     assert await theirs.size() == 2
     assert await theirs.contains_key("stays")
@@ -349,7 +350,7 @@ Wrong = Callable[[DistributedMap[Any, Any]], Awaitable[Any]]
 async def test_a_mistake_raises_at_the_call_and_sends_nothing(
     users: DistributedMap[Any, Any], cc: Copycat, wrong: Wrong, error: type[Exception], message: str
 ) -> None:
-    client: Any = cc._client
+    client = local_client(cc)
     before = len(client.calls)
 
     with pytest.raises(error, match=message):
@@ -393,7 +394,7 @@ async def test_a_client_of_another_make_cannot_put_what_is_no_entry(
 
 async def test_levels_and_deadlines_are_the_calls_then_the_handles_then_the_defaults(replicas: Replicas) -> None:
     cc = await connect(replicas, timeout=9)
-    client: Any = cc._client
+    client = local_client(cc)
     assert isinstance(client, LocalClient)
     lax = await cc.create("m", DistributedMap, consistency=ConsistencyLevel.SERIALIZABLE)
 

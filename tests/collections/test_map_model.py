@@ -14,6 +14,7 @@ from copycat.collections import DistributedMap, MapChange
 from copycat.handle import Copycat
 from copycat.io.serializer import encode_key
 from copycat.resource import PersistenceMode
+from copycat.testing import local_client
 from copycat.testing.state_dump import dump
 from tests.coordination.support import turns
 from tests.resource.harness import Replica, Replicas, connect, expiring
@@ -175,7 +176,7 @@ class World:
         if verb == "advance":
             return self.replicas.advance(*arguments)
         if verb == "leave":
-            client: Any = self.copycats[writer]._client
+            client = local_client(self.copycats[writer])
             self.replicas.end(client.session, expired=arguments[0])
             self.copycats[writer] = await connect(self.replicas)
             self.maps[writer] = await self.copycats[writer].get("map", DistributedMap)

@@ -15,7 +15,7 @@ from copycat.errors import ApplicationError, ClosedError, DecodeError, Outcome, 
 from copycat.handle import Copycat
 from copycat.io.serializer import Serializer, encode_key, encode_value
 from copycat.resource import ConsistencyLevel
-from copycat.testing import LocalClient, StateMachineHarness
+from copycat.testing import LocalClient, StateMachineHarness, local_client
 from tests.coordination.support import machine
 from tests.resource.harness import Replicas, connect
 
@@ -48,7 +48,7 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def calls(cc: Copycat) -> list[dict[str, Any]]:
-    client: Any = cc._client
+    client = local_client(cc)
     assert isinstance(client, LocalClient)
     return client.calls
 

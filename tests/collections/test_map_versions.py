@@ -9,6 +9,7 @@ from copycat.collections import DistributedMap
 from copycat.errors import ConfigurationError, ConflictError, SerializationError
 from copycat.handle import Copycat
 from copycat.resource import ConsistencyLevel, Entry, PersistenceMode
+from copycat.testing import local_client
 from tests.resource.harness import Replicas, connect
 
 EPHEMERAL = PersistenceMode.EPHEMERAL
@@ -202,7 +203,7 @@ async def test_what_an_update_s_function_raises_is_raised_and_nothing_is_written
 
 
 async def test_an_update_reads_linearizably_whatever_the_handle_says(cc: Copycat) -> None:
-    client: Any = cc._client
+    client = local_client(cc)
     lax = await cc.create("m", DistributedMap, consistency=ConsistencyLevel.SERIALIZABLE)
     await lax.update("k", lambda _: 1, timeout=7)
 
@@ -229,7 +230,7 @@ async def test_a_mistake_in_an_update_is_found_before_anything_is_asked(
     error: type[Exception],
     message: str,
 ) -> None:
-    client: Any = cc._client
+    client = local_client(cc)
     before = len(client.calls)
 
     with pytest.raises(error, match=message):

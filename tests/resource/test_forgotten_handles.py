@@ -20,6 +20,7 @@ from copycat.coordination import (
 )
 from copycat.etcd.store import EtcdStore
 from copycat.resource import Resource
+from copycat.testing import local_client
 from tests.coordination.support import turns
 from tests.resource.harness import Replicas, connect
 
@@ -58,7 +59,7 @@ async def is_forgotten(handle: "ref[Any]") -> bool:
 async def test_a_handle_that_was_dropped_is_forgotten_by_its_client(kind: type[Resource]) -> None:
     replicas = Replicas(*KINDS)
     cc = await connect(replicas)
-    client: Any = cc._client
+    client = local_client(cc)
     handle = await cc.create("it", kind)
     known = len(client.handlers)  # none, if it takes events from its first listener on
     assert await is_forgotten(ref(handle)) is False
@@ -114,7 +115,7 @@ async def test_a_lock_stays_held_and_in_line_though_nobody_refers_to_its_handle(
 async def test_events_that_a_resource_of_one_s_own_takes_keep_its_handle() -> None:
     """Its author may have told nobody but the handle who is to hear them."""
     cc = await connect(Replicas(*KINDS))
-    client: Any = cc._client
+    client = local_client(cc)
     handle = await cc.create("news", DistributedTopic[str])
     take: Callable[..., object] = [].append
     handle.on_event(99, take)

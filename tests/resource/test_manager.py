@@ -35,6 +35,7 @@ from copycat.resource.operations import (
     SESSIONS,
     SOME_SESSIONS,
 )
+from copycat.testing import local_client
 from copycat.testing.state_dump import dump
 from tests.raft.machine.tree import Tree
 from tests.resource.harness import Replicas, connect
@@ -55,7 +56,7 @@ async def cc(replicas: Replicas) -> Copycat:
 
 def catalog(cc: Copycat) -> Any:
     """Commands and queries of target 0, as any client might send them."""
-    client: Any = cc._client
+    client = local_client(cc)
 
     async def ask(operation_id: int, *arguments: Any) -> Any:
         if operation_id in (CREATE, DELETE):
@@ -278,7 +279,7 @@ async def test_a_result_is_what_it_was_when_its_operation_ended(cc: Copycat, rep
 @pytest.mark.parametrize("operation_id", [1, 2, 3])
 async def test_a_result_or_an_event_that_is_nested_too_deeply_halts_no_member(operation_id: int) -> None:
     replicas = Replicas(Tree, count=2)
-    client: Any = (await connect(replicas))._client
+    client = local_client(await connect(replicas))
     tree, *_ = await client.command(CATALOG, 0, CREATE, ("tree", "test.tree", 1, 1))
     call = partial(client.query, consistency=ConsistencyLevel.LINEARIZABLE) if operation_id == 3 else client.command
 

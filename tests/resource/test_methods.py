@@ -30,7 +30,7 @@ from copycat.resource import (
     query,
 )
 from copycat.resource.loading import machines_of
-from copycat.testing import Replicas, StateMachineHarness, connect
+from copycat.testing import Replicas, StateMachineHarness, connect, local_client
 from copycat.testing.local import ResourceReplica
 from tests.resource import machines
 
@@ -283,7 +283,7 @@ async def test_a_query_has_the_level_of_its_handle_or_its_own() -> None:
     for handle in (await cc.create("lax", Lax), await cc.create("lax", Lax, consistency=level)):
         assert await handle.one() == 1
 
-    asked = [call["consistency"] for call in cc._client.calls if call["target"]]
+    asked = [call["consistency"] for call in local_client(cc).calls if call["target"]]
     assert asked == [ConsistencyLevel.SERIALIZABLE, level]
 
 

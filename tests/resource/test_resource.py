@@ -18,6 +18,7 @@ from copycat.errors import (
 from copycat.handle import Copycat
 from copycat.resource import ConsistencyLevel, Query, Resource, StateMachine
 from copycat.resource.resource import resource_class
+from copycat.testing import local_client
 from tests.resource.harness import Replicas, connect
 from tests.resource.machines import (
     Balance,
@@ -44,7 +45,7 @@ async def bank(cc: Copycat) -> BankAccount:
 
 
 def calls(cc: Copycat) -> list[dict[str, Any]]:
-    client: Any = cc._client
+    client = local_client(cc)
     found: list[dict[str, Any]] = client.calls
     return found
 

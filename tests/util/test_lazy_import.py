@@ -1,5 +1,6 @@
 """Names that are loaded when they are first asked for."""
 
+import gc
 import subprocess
 import sys
 
@@ -11,6 +12,7 @@ from copycat.io.storage.storage import Storage
 from copycat.raft.core.config import RaftConfig
 from copycat.raft.server.server import RaftServer
 from copycat.replica import CopycatReplica
+from copycat.util.lazy_import import paused_collector
 
 
 def run(program: str) -> str:
@@ -91,3 +93,24 @@ def test_all_names_are_listed_before_they_are_loaded() -> None:
     assert run("import copycat; print('CopycatReplica' in dir(copycat), 'CopycatReplica' in vars(copycat))") == (
         "True False\n"
     )
+
+
+# -- the garbage collector is as it was after a pause ------------------------------------------------------------------
+
+
+def fail_while_paused() -> None:
+    with paused_collector():
+        assert not gc.isenabled()
+        raise ValueError("within")
+
+
+@pytest.mark.parametrize("runs", [True, False])
+def test_after_a_pause_the_collector_is_as_it_was_also_after_an_error(runs: bool) -> None:
+    was_enabled = gc.isenabled()
+    try:
+        (gc.enable if runs else gc.disable)()
+        with pytest.raises(ValueError, match="within"):
+            fail_while_paused()
+        assert gc.isenabled() is runs
+    finally:
+        (gc.enable if was_enabled else gc.disable)()

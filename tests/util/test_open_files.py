@@ -1,10 +1,21 @@
-"""A process that has many clients may open as many files as the system allows."""
+"""The files of a process: as many as the system allows, and some that its children do not get."""
 
+import ctypes
+import fcntl
+import os
+import re
 import resource
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
-from copycat.util.open_files import OPEN_MAX, open_as_many_as_allowed
+from copycat.io.storage.disk import OsDisk
+from copycat.util import open_files as hidden_files
+from copycat.util.open_files import OPEN_MAX, HiddenFile, open_as_many_as_allowed
 
 
 @pytest.mark.parametrize(
@@ -30,3 +41,109 @@ def test_a_server_may_open_as_many_files_as_the_system_allows(
     monkeypatch.setattr(resource, "setrlimit", limit)
     open_as_many_as_allowed()
     assert limits[-1] == (expected, hard)
+
+
+# -- files that no child gets, also if C has forked it -----------------------------------------------------------------
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="threads of other systems share all open files")
+
+OWNER = """
+import ctypes, sys, time
+from copycat.io.storage.disk import OsDisk
+lock = OsDisk().lock_directory(sys.argv[1])
+child = ctypes.PyDLL(None).fork()
+if child:
+    print(child, flush=True)
+time.sleep(60)
+"""
+
+
+def lock(path: Path) -> int | None:
+    """Lock this file, and give its descriptor; None: another has."""
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        os.close(descriptor)
+        return None
+    return descriptor
+
+
+def is_free(path: Path) -> bool:
+    descriptor = lock(path)
+    if descriptor is not None:
+        os.close(descriptor)
+    return descriptor is not None
+
+
+@pytest.fixture
+def hidden(tmp_path: Path) -> Iterator[HiddenFile]:
+    """The directory of the test, locked."""
+    descriptor = lock(tmp_path)
+    assert descriptor is not None
+    hidden = HiddenFile(descriptor)
+    os.close(descriptor)
+    yield hidden
+    hidden.close()
+
+
+def test_the_thread_takes_no_signals_for_it_could_not_wake_the_event_loop(tmp_path: Path) -> None:
+    threads = set(os.listdir("/proc/self/task"))
+    descriptor = os.open(tmp_path, os.O_RDONLY)
+    hidden = HiddenFile(descriptor)
+    try:
+        (own,) = set(os.listdir("/proc/self/task")) - threads
+        (mask,) = re.findall(r"^SigBlk:\s*(\w+)$", Path(f"/proc/self/task/{own}/status").read_text(), re.MULTILINE)
+        assert int(mask, 16) >> (signal.SIGTERM - 1) & 1
+    finally:
+        hidden.close()
+        os.close(descriptor)
+
+
+def test_a_child_that_python_has_not_forked_keeps_no_lock(hidden: HiddenFile, tmp_path: Path) -> None:
+    system = ctypes.PyDLL(None)
+    child = system.fork()
+    if not child:
+        system.pause()  # nothing of the tests may run here
+    try:
+        assert not is_free(tmp_path)
+        hidden.close()
+        assert is_free(tmp_path)
+        hidden.close()  # does nothing
+    finally:
+        os.kill(child, signal.SIGKILL)
+        os.waitpid(child, 0)
+
+
+def test_other_files_stay_open_and_their_numbers_are_free(hidden: HiddenFile, tmp_path: Path) -> None:
+    reading, writing = os.pipe()
+    os.close(writing)
+
+    assert os.read(reading, 1) == b""  # the thread has no copy of it
+    os.close(reading)
+    assert not is_free(tmp_path)
+
+
+def test_a_directory_is_free_once_its_owner_is_killed_though_a_child_lives(tmp_path: Path) -> None:
+    with subprocess.Popen([sys.executable, "-c", OWNER, str(tmp_path)], stdout=subprocess.PIPE, text=True) as owner:
+        assert owner.stdout is not None
+        child = int(owner.stdout.readline())
+        owner.kill()
+        owner.wait()
+        try:
+            OsDisk().lock_directory(str(tmp_path)).close()
+        finally:
+            os.kill(child, signal.SIGKILL)
+
+
+def test_where_threads_cannot_have_files_of_their_own_a_directory_is_locked_as_ever(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(hidden_files, "CLOSE_RANGE", -1)  # which no system has
+    with pytest.raises(OSError, match="gives no thread a table"):
+        HiddenFile(os.open(tmp_path, os.O_RDONLY))
+    locked = OsDisk().lock_directory(str(tmp_path))
+
+    assert not is_free(tmp_path)
+    locked.close()
+    assert is_free(tmp_path)
