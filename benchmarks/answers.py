@@ -20,6 +20,8 @@ TABLES: Final = """
 [may be slightly old](../how-to/choose-a-consistency-level.md) |
 | How many reads a second? | {reads: linearizable, leader, 1: per_second: ,.0f} one after another, \
 {reads: linearizable, leader, 1,024: per_second: ,.0f} with 1,024 at once |
+| How long does a blocking `get` take in a shared directory? | {calls: Copycat: get: median_us: .0f} µs; with Redis \
+{calls: Redis: get: median_us: .0f} µs |
 | How long does it take to lock and unlock? | {locks: lock and unlock, 1 lock: median_ms: .1f} ms. A process that \
 waits gets the lock {locks: hand-off between 2 sessions: median_ms: .1f} ms after its release |
 | How soon is the lock of a killed process free? | At once where processes [share a \
