@@ -39,7 +39,7 @@ from copycat.raft.client.submitter import CALL_BYTES, PART_COUNT, CopycatFuture,
 from copycat.raft.protocol.entries import SESSION_WINDOW
 from copycat.raft.protocol.operations import RESULT_TOO_LARGE, ConsistencyLevel, OperationFailure
 from copycat.raft.protocol.wire import Reason, Tag
-from tests.raft.client.frames import answer, query_refused, read, results
+from tests.raft.client.frames import answer, query_refused, read, rejected, results
 from tests.raft.client.loops import Cluster, ask, now, say, turn, virtual
 from tests.raft.client.model import HUGE, ODD
 
@@ -144,6 +144,22 @@ async def test_who_handled_a_timeout_hears_no_more_of_it(caplog: pytest.LogCaptu
         await client.close()
     gc.collect()
     assert not [record for record in caplog.records if "nobody awaited" in record.getMessage()]
+
+
+@virtual
+async def test_a_command_that_is_refused_after_its_time_is_given_up_and_keeps_no_query_waiting() -> None:
+    async with Cluster() as cluster:
+        client = await cluster.client()
+        await mute(cluster, client)
+        with pytest.raises(CommandTimeoutError) as caught:
+            await say(client, "a", timeout=0.2)
+        cluster.a.is_mute, cluster.model.is_full = False, True
+        cluster.a.tell(rejected(1, Reason.NO_SPACE, "the disk is full", session=client.session_id))
+
+        async with asyncio.timeout(1):
+            assert await ask(client, "q") == 0
+            with pytest.raises(OverloadedError, match="certainly not applied: the disk is full"):
+                await caught.value.operation
 
 
 @virtual
