@@ -1,15 +1,18 @@
-"""A loop in a thread of its own ends when it is told to, with its last work done, whoever waits for that."""
+"""Threads and loops: a loop in a thread of its own, gates, and the context to which a handle belongs."""
 
 import asyncio
+import math
 import os
 import subprocess
 import sys
 import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from copycat.errors import ClosedError
-from copycat.util.loop_thread import LoopThread
+from copycat.errors import ClosedError, ForkedError, ThreadError
+from copycat.util.loop_thread import Context, Gate, LoopThread, on_own_thread
 
 NAME = "the thread of this test"
 
@@ -142,3 +145,104 @@ def test_who_has_no_patience_hurries_the_last_work(thread: LoopThread) -> None:
 
     assert steps == ["hurried"]
     assert not is_running()
+
+
+# -- a gate is waited for by any number of threads ---------------------------------------------------------------------
+
+
+def test_whoever_waits_goes_on_when_it_is_opened_and_nobody_waits_afterwards() -> None:
+    gate, begun = Gate(), threading.Barrier(5)
+
+    def wait(seconds: float | None) -> bool:
+        begun.wait()
+        return gate.wait(seconds)
+
+    with ThreadPoolExecutor(4) as threads:
+        waits = threads.map(wait, [None, 60, 1e12, math.inf])
+        begun.wait()
+        while len(gate._waiters) < 4:
+            time.sleep(0)  # lets them run
+        gate.open()
+        assert all(waits)
+    gate.open()
+    assert gate.wait()
+
+
+def test_one_that_stays_closed_says_so_when_time_is_up() -> None:
+    gate = Gate()
+
+    assert not gate.wait(0)
+    assert not gate.wait(0.001)
+    assert not gate.is_open
+
+
+def test_a_child_waits_for_none_that_only_its_parent_can_open() -> None:
+    closed, opened = Gate(), Gate()
+    opened.open()
+    child = os.fork()
+    if not child:
+        try:
+            with pytest.raises(
+                ForkedError, match=f"what happens in its parent {os.getppid()} only: open Copycat in each"
+            ):
+                closed.wait()
+            os._exit(0 if opened.wait() else 1)
+        finally:
+            os._exit(2)
+
+    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
+
+
+async def test_a_context_is_of_the_running_loop() -> None:
+    context = Context.current()
+    assert context.loop is asyncio.get_running_loop()
+    context.check_thread()
+    context.check_process()
+
+
+def test_there_is_no_context_without_a_loop() -> None:
+    with pytest.raises(RuntimeError):
+        Context.current()
+
+
+async def test_another_thread_is_refused_by_name() -> None:
+    context = Context.current()
+    caught: list[ThreadError] = []
+
+    def use() -> None:
+        try:
+            context.check_thread()
+        except ThreadError as error:
+            caught.append(error)
+
+    thread = threading.Thread(target=use, name="stranger")
+    thread.start()
+    thread.join()
+    assert "'stranger'" in str(caught[0])
+    assert repr(threading.current_thread().name) in str(caught[0])
+
+
+async def test_a_child_process_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    context = Context.current()
+    monkeypatch.setattr(os, "getpid", lambda: -5)
+    with pytest.raises(ForkedError, match="-5"):
+        context.check_process()
+
+
+async def test_a_job_on_its_own_thread_gives_what_comes_of_it_and_outlives_who_waits() -> None:
+    assert await on_own_thread(lambda: threading.current_thread().name, "errand") == "errand"
+    with pytest.raises(ZeroDivisionError):
+        await on_own_thread(lambda: 1 // 0, "errand")
+
+    is_over, ended = threading.Event(), threading.Event()
+
+    def job() -> None:
+        is_over.wait()
+        ended.set()
+
+    future = on_own_thread(job, "errand")
+    future.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await future
+    is_over.set()
+    ended.wait()
