@@ -4,6 +4,7 @@ import fcntl
 import gc
 import os
 import socket
+import stat
 import subprocess
 import sys
 import threading
@@ -18,6 +19,7 @@ from copycat import CopycatReplica
 from copycat.io.storage.disk import OsDisk
 from copycat.io.storage.storage import Storage
 from copycat.testing.processes import free_ports
+from copycat.util import open_files
 from copycat.util import open_files as forks
 from copycat.util.lazy_import import paused_collector
 from copycat.util.open_files import forget, keep_from_children, stop_listening
@@ -43,6 +45,23 @@ def child() -> Iterator[None]:
     finally:
         os.close(writer)
         os.waitpid(process, 0)
+
+
+def test_a_file_that_is_closed_and_not_forgotten_yet_lets_a_child_keep_no_other() -> None:
+    early = os.open(os.devnull, os.O_RDONLY)  # the lowest free number, which the child gets for its own use
+    ours, theirs = socket.socketpair()
+    descriptors = early, theirs.fileno()
+    with ours, theirs:
+        for descriptor in descriptors:
+            keep_from_children(descriptor)
+        os.close(early)
+        process = os.fork()
+        if not process:
+            os._exit(stat.S_ISSOCK(os.fstat(theirs.fileno()).st_mode) or bool(open_files._own))
+        for descriptor in descriptors:
+            forget(descriptor)
+
+    assert os.waitpid(process, 0)[1] == 0
 
 
 @pytest.mark.parametrize("is_kept", [True, False])

@@ -119,7 +119,7 @@ def _lead_nowhere() -> None:
     if not _own:
         return
     nowhere = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)
-    for descriptor in _own:
+    for descriptor in _own - {nowhere}:  # uvloop closes a broken connection a turn before it says so
         os.dup2(nowhere, descriptor, inheritable=False)
     os.close(nowhere)
     _own.clear()
