@@ -246,7 +246,7 @@ GIVING_BACK = {
 }
 """Operations that need no right: what they end is their own session's."""
 
-EVENTS = {"NEWS"}
+EVENTS = {"NEWS", "IN_PARTS", "GONE_A_MILLISECOND"}
 """Numbers that modules have beside those of their operations."""
 
 NEEDS = {
