@@ -61,7 +61,7 @@ class Setting(Struct, frozen=True, kw_only=True):
 
     is_switch: a flag without a value, True when given. is_list: may be repeated, and holds several parted by commas.
     In a file, a list stands for its parts with commas between them.
-    is_daring: a switch that lets a command destroy something. It is told when it comes from the environment.
+    is_daring: a switch that lets a command destroy something. The command says so when the environment sets it.
     unless: a switch with which a required one may be missing; it stands before this one.
     """
 

@@ -520,7 +520,7 @@ class ReplicaHolder:
         self._tell_problem()
 
     def _tell_problem(self) -> None:
-        """Log why this process does not hold: once, though it tries again and again. No caller hears of it if another
+        """Log why this process does not hold: once, though it tries again and again. No caller gets an error if another
         process takes over."""
         problem = self.problem
         if not (
