@@ -354,6 +354,8 @@ async def test_what_is_so_already_is_done() -> None:
 async def test_a_change_without_a_majority_is_not_said_to_have_failed() -> None:
     async with Growing() as cluster:
         leader = await cluster.elected()
+        await cluster.level()
+        await cluster.rounds(leader)  # it takes no change that needs a member which it has not heard
         cluster.network.separate([leader, "operator"], cluster.others(leader))
         with pytest.raises(IndeterminateError, match="not known whether it was done"):
             await cluster.ask(Change.REMOVE, cluster.others(leader)[0], timeout=MOMENT)
@@ -388,6 +390,7 @@ async def pending(cluster: Growing, change: Change) -> AsyncIterator[tuple[str, 
     """A change of the first of two followers, which nobody can commit meanwhile; the names of both."""
     one, other = cluster.others(await cluster.elected())
     await cluster.level()  # so both have the term on disk: else they could not answer their leader
+    await cluster.rounds(await cluster.elected())  # and it has heard both
     for name in (one, other):
         cluster.hold_syncs(name)
     with pytest.raises(IndeterminateError, match="not known whether it was done"):
