@@ -106,7 +106,8 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
         yield Plan([], notes=[f"{', '.join(missing)} is not installed: pip install -e '.[examples]'."])
         return
     stack, notes = ExitStack(), [f"The short program of {REDIS} only imports its client."]
-    with TemporaryDirectory(prefix="calls-", dir=options.directory) as folder:
+    # The keeper outlives its last user, and may write a file while the folder is removed.
+    with TemporaryDirectory(prefix="calls-", dir=options.directory, ignore_cleanup_errors=True) as folder:
         try:
             data = Path(folder) / "data"
             systems = {COPYCAT: await to_thread(stack.enter_context, of_copycat(data, options))}

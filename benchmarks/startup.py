@@ -97,7 +97,10 @@ KEEPER_SECONDS = 15.0
 @asynccontextmanager
 async def prepare(options: Options) -> AsyncIterator[Plan]:
     with (
-        tempfile.TemporaryDirectory(prefix="copycat-benchmark-", dir=options.directory) as shared,
+        # The keeper outlives its last user, and may write a file while the folder is removed.
+        tempfile.TemporaryDirectory(
+            prefix="copycat-benchmark-", dir=options.directory, ignore_cleanup_errors=True
+        ) as shared,
         used(shared, by=options.pick(2, 1)),
     ):
         yield Plan(
