@@ -230,7 +230,7 @@ class Trial:
             said = [*self.needy.failed[:3], *self.needy.said] if hasattr(self, "needy") else []
             error.add_note(f"{self._role} {self._shortage}: {said}\n{self._log()}")
             raise
-        shutil.rmtree(self._directory)
+        shutil.rmtree(self._directory, ignore_errors=True)  # a keeper may still write there
         return self.needy
 
     def _log(self) -> str:

@@ -89,7 +89,7 @@ def data() -> Iterator[Path]:
     home = Path(tempfile.mkdtemp(dir="/tmp"))  # where others may go
     home.chmod(0o777)
     yield home / "data"
-    shutil.rmtree(home)
+    shutil.rmtree(home, ignore_errors=True)  # a keeper may still write there
 
 
 @pytest.fixture
