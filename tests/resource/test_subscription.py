@@ -351,6 +351,28 @@ async def test_who_may_not_read_and_stops_listening_asks_no_more(stage: Stage, m
     assert stage.called.count("listen") == 2
 
 
+@pytest.mark.parametrize("occasion", ["pause", "refusal", "recovery", "gap"])
+async def test_to_register_again_while_the_client_closes_ends_the_listeners(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch, occasion: str
+) -> None:
+    """A client takes no more calls a second before it reports the end of its session."""
+    monkeypatch.setattr(subscription, "RETRY_SECONDS", 1e-6)
+    listener = await stage.listener(print, print)
+    if occasion in ("pause", "refusal"):
+        stage.subscription.ask_again()
+    stage.error = ClosedError("the client is closed")
+    if occasion == "recovery":
+        stage.session.recoveries.notify(2)
+    elif occasion == "gap":
+        stage.subscription.ask_again()
+    else:
+        await stage.answer(PermissionDeniedError("no right") if occasion == "pause" else NoLeaderError("not sent"))
+    await turn()
+
+    assert listener.is_closed
+    assert not stage.session.is_watched
+
+
 async def test_an_answer_of_an_earlier_session_changes_nothing(stage: Stage) -> None:
     await stage.listener(print, print)
     stage.session.recoveries.notify(2)
