@@ -289,6 +289,8 @@ async def recover(cluster: SimulatedCluster, workload: Workload, settings: Setti
         await workload.begin("client-anew", session_timeout=settings.session_timeout)
     if settings.upgrade:
         await _finish_upgrade(cluster, settings)
+    hosts = [node.host for node in cluster.nodes.values() if node.host is not None]
+    await cluster.until(lambda: all(each.is_running or each.is_dead for each in hosts), LIVENESS_SECONDS, "all to wake")
     await asyncio.sleep(settings.election_timeout_ms / 500)
     await cluster.elected(LIVENESS_SECONDS)  # who led when all was mended may have given up at that moment
     term, calm = max(map(cluster.term, cluster.nodes)), cluster.loop.now + settings.calm_seconds
