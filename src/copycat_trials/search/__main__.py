@@ -71,7 +71,7 @@ def _search(options: argparse.Namespace, ground: str, workload: str) -> bool:
     tell(whole)
     print(
         f"{ground} {workload}: {whole.schedules:,} schedules, {whole.merged:,} of them merged, "
-        f"{len(whole.findings)} kinds of findings, {monotonic() - began:.0f} s"
+        f"{whole.alike:,} left out as alike, {len(whole.findings)} kinds of findings, {monotonic() - began:.0f} s"
         + (f"; {left} parts are left: call it again" if left else ""),
         flush=True,
     )

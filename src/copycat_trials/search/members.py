@@ -1,6 +1,8 @@
 """Whole members: a simulated cluster with real clients. Its steps are what members receive from one another, and write.
 
-Here a mishap may also be one of a directory, of which the core knows nothing. A schedule takes a sixth of a second.
+Here a mishap may also be one of a directory, of which the core knows nothing. A schedule takes a tenth of a second.
+
+Many first mishaps lead to the same situation, a little sooner or later. Second mishaps are tried only once in each.
 
 After the last mishap all is mended. Then one member alone must lead, and clients must find what they were answered.
 """
@@ -58,14 +60,24 @@ MEETING_SECONDS = 2.0
 class MemberSteps(Trace):
     """Numbers what members do, and lets mishaps happen to them.
 
-    forgetful: gets the members that lose data, and whether each was the last leader then.
+    forgetful: gets the members that lose data, and whether each was the last leader then. seen: the situations in which
+    mishaps were offered; None: they are offered again.
     """
 
     def __init__(
-        self, cluster: SimulatedCluster, plan: Plan, outcome: PlanOutcome, left: int, forgetful: dict[str, bool]
+        self,
+        clients: "SteppedClients",
+        plan: Plan,
+        outcome: PlanOutcome,
+        left: int,
+        forgetful: dict[str, bool],
+        seen: dict[int, int] | None,
     ) -> None:
         super().__init__()
-        self.cluster = cluster
+        cluster = self.cluster = clients.cluster
+        self._clients = clients
+        self._seen = seen
+        self._happened = tuple((each.kind, each.member) for each in plan.mishaps)
         self.outcome = outcome
         self.left = left
         self.to_come = list(plan.mishaps)
@@ -94,9 +106,22 @@ class MemberSteps(Trace):
                 loop.call_at_true(loop.now, self._begin, mishap.kind, name)
         elif self.left and (outline := self._outline(name)) != self._offered.get(name):
             self._offered[name] = outline
-            self.outcome.branches += [
-                Mishap(number, kind, name, event) for kind in LASTS if kind != "old" or name in self.copies
-            ]
+            mishaps = [Mishap(number, kind, name, event) for kind in LASTS if kind != "old" or name in self.copies]
+            if self._seen is not None:
+                if self._seen.get(situation := self._situation(name), -1) >= self.left:
+                    self.outcome.alike += len(mishaps)
+                    return
+                self._seen[situation] = self.left
+            self.outcome.branches += mishaps
+
+    def _situation(self, name: str) -> int:
+        """Sum up what has happened to whom, whether it lasts, how all members stand to one another, and how far the
+        clients are. Of indexes only their order counts. Messages under way and times do not."""
+        outlines = [self._outline(each) for each in self.cluster.nodes]
+        indexes = sorted({index for each in outlines if each is not None for index in each[3:]})
+        members = tuple(each and (*each[:3], *map(indexes.index, each[3:])) for each in outlines)
+        work = self._clients.acknowledged, tuple(self._clients.holders), len(self.cluster.clients)
+        return hash((self._happened, self.cluster.loop.now < self.ends, name, members, work))
 
     def _outline(self, name: str) -> Any:
         """Sum up what it has promised and holds. While that is the same, a mishap has the same effect."""
@@ -263,7 +288,7 @@ WORKLOADS: Final = {"writes": (3, _write), "growth": (1, _write), "change": (3, 
 """By how many members the cluster is formed, and what happens while clients work. A single one has grown before."""
 
 
-def play(plan: Plan, left: int, _seen: dict[int, int] | None) -> PlanOutcome:
+def play(plan: Plan, left: int, seen: dict[int, int] | None) -> PlanOutcome:
     """Run a workload with these mishaps."""
     outcome = PlanOutcome()
     size, happen = WORKLOADS[plan.workload]
@@ -275,7 +300,7 @@ def play(plan: Plan, left: int, _seen: dict[int, int] | None) -> PlanOutcome:
             await cluster.until(partial(_votes, cluster, name), CALM_SECONDS, f"the vote of {name}")
         clients = SteppedClients(cluster)
         writer = await clients.open("writer")
-        steps = cluster.trace = MemberSteps(cluster, plan, outcome, left, forgetful)
+        steps = cluster.trace = MemberSteps(clients, plan, outcome, left, forgetful, seen)
         async with asyncio.timeout(WORK_SECONDS):
             await asyncio.gather(happen(cluster), clients.write(writer), clients.lock("near"), clients.lock("far"))
         steps.is_counting = False

@@ -68,13 +68,15 @@ class Plan:
 class PlanOutcome:
     """The end of a run. problem: what must not be; "" when all is well. branches: the mishaps that could come next.
 
-    steps: how many there were. is_merged: it came to a state from which others went on before.
+    steps: how many there were. is_merged: it came to a state from which others went on before. alike: how
+    many mishaps are left out of `branches`, because others were in the same situation before.
     """
 
     problem: str = ""
     branches: list[Mishap] = field(default_factory=list)
     steps: int = 0
     is_merged: bool = False
+    alike: int = 0
 
 
 Play = Callable[[Plan, int, dict[int, int] | None], PlanOutcome]

@@ -35,11 +35,13 @@ class SearchPart:
     begins: str
     schedules: int = 0
     merged: int = 0
+    alike: int = 0
     findings: dict[str, tuple[str, str]] = field(default_factory=dict)
 
     def add(self, other: "SearchPart") -> None:
         self.schedules += other.schedules
         self.merged += other.merged
+        self.alike += other.alike
         self.findings = other.findings | self.findings
 
 
@@ -86,6 +88,7 @@ def explore(plan: Plan, left: int, choice: Choice = ALL, seen: dict[int, int] | 
         outcome = GROUNDS[plan.ground][0](plan, left, seen)
         part.schedules += 1
         part.merged += outcome.is_merged
+        part.alike += outcome.alike
         if outcome.problem:
             if kind(outcome.problem) not in part.findings:
                 smaller = shrunk(plan, outcome.problem)
@@ -156,7 +159,7 @@ def version() -> str:
 
 
 _SEEN: dict[int, int] = {}
-"""The states of the core that a process has met in the present search: see `plan.Play`."""
+"""The states that a process has met in the present search: see `plan.Play`."""
 
 
 def _explore(left: int, choice: Choice, end: float, plan: Plan) -> SearchPart | None:

@@ -110,6 +110,18 @@ def test_a_second_mishap_comes_at_each_step_after_the_first_and_equal_states_are
     assert merged.merged > 0
 
 
+def test_whole_members_try_a_second_mishap_once_in_each_situation() -> None:
+    kills = first_mishaps("members", "writes", Choice(frozenset({"kill"})))
+    first, second = [plan for plan in kills if plan.mishaps[0].member == "c"][:2]
+    seen: dict[int, int] = {}
+
+    assert members.play(first, 1, seen).branches
+    assert not members.play(first, 1, seen).branches
+    merged, whole = members.play(second, 1, seen), members.play(second, 1, None)
+    assert merged.alike > 0
+    assert len(merged.branches) + merged.alike == len(whole.branches)
+
+
 def test_a_search_goes_on_where_it_ended(tmp_path: Path) -> None:
     def go(seconds: float) -> tuple[int, int]:
         whole, left = search("core", "writes", 1, choice=FEW, seconds=seconds, folder=tmp_path)
