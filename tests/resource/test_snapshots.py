@@ -3,6 +3,7 @@
 For every shipped resource, and mixtures.
 """
 
+from itertools import islice
 from random import Random
 from typing import Any
 
@@ -14,8 +15,10 @@ from copycat.collections import DistributedMap, map_machine
 from copycat.collections import set as set_
 from copycat.errors import SnapshotError
 from copycat.io.serializer import encode_value
+from copycat.raft.machine import host, timers
 from copycat.raft.machine.executor import Results
-from copycat.raft.machine.snapshot import Kind, capture, restore
+from copycat.raft.machine.snapshot import Kind, capture, capture_in_steps, restore
+from copycat.raft.machine.tables import at_once
 from copycat.raft.protocol.entries import ItemKind, pack_types
 from copycat.raft.protocol.wire import decode_chunks, decode_results, encode_chunks, encode_operations
 from copycat.resource import Executor, StateMachine
@@ -235,6 +238,29 @@ def test_a_snapshot_is_of_one_moment_whatever_happens_before_it_is_written(seed:
 
     assert all(list(records) == expected for expected, records in taken)
     assert not executor.context.looks
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_snapshot_is_of_one_moment_while_it_is_copied_in_steps(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Here every state is a large one. Some records are made between two changes, and some steps of copies."""
+    kinds, random = list(KINDS), Random(seed)
+    history, halves = History(kinds), 0
+    executor, plan = history.executor, iter(long_plan(random, kinds, 300))
+    for verb, *arguments in plan:
+        with monkeypatch.context() as patch:
+            expected = list(decode_chunks(encode_chunks(capture(executor))))
+            for module in (timers, host):
+                patch.setattr(module, "COPIED_AT_ONCE", 1)
+            records, found = at_once(capture_in_steps(executor)), []
+            (looks,) = executor.context.looks
+            while some := list(islice(records, 8)):
+                found += some
+                for target in sorted(looks.large)[: random.randrange(3)]:
+                    halves += len(list(islice(looks.steps(target), 1)))
+                getattr(history, verb)(*arguments)
+                verb, *arguments = next(plan, (verb, *arguments))
+        assert list(decode_chunks(filter(None, encode_chunks(found)))) == expected
+    assert halves > 10
 
 
 def test_a_snapshot_that_is_given_up_looks_at_nothing_more() -> None:

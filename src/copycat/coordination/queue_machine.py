@@ -6,6 +6,7 @@ worker is the next one again. An item that was taken too often is dead: it is pu
 Source: protocol §4.3, §6.
 """
 
+from array import array
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterable, Iterator, Set
 from heapq import heappop, heappush
@@ -165,18 +166,25 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=4, upgrades=1):
 
     def snapshot(self) -> Iterator[Any]:
         """Yield the parts of a pool, and the items."""
-        now = self._items.copy()
-        items = ((id_, item.value, item.attempts, item.due) for id_, item in now.items())
-        dead = ((id_, item.value, item.attempts, item.due) for id_, item in self._dead.copy().items())
-        times = ((id_, item.since) for id_, item in now.items() if item.since != UNKNOWN_AGE)
+        copy, ages = self._executor.copy, array("q")  # numbers that are freed at once, however many
+
+        def noted(entries: Iterator[tuple[int, QueueItem]]) -> Iterator[tuple[Any, ...]]:
+            for id_, item in entries:
+                if item.since != UNKNOWN_AGE:
+                    ages.extend((id_, item.since))
+                yield id_, item.value, item.attempts, item.due
+
+        items, numbers = noted(copy(self._items)), iter(ages)
+        dead = ((id_, item.value, item.attempts, item.due) for id_, item in copy(self._dead))
+        times = zip(numbers, numbers, strict=True)
         return chain(
             super().snapshot(),
             section("newest", [[self._newest]]),
             section("items", iter_parts(items)),
             section("dead", iter_parts(dead)),
-            section("reasons", iter_parts(self._reasons.copy().items())),
-            section("marks", self._marks.marks()),
-            section("ids", self._marks.done()),
+            section("reasons", iter_parts(copy(self._reasons))),
+            section("marks", self._marks.marks(self._executor)),
+            section("ids", self._marks.done(self._executor)),
             section("history", iter_parts(times)),  # `copycat export` of every release passes over these two names
             section("audience", self._audience.snapshot()),
         )
@@ -733,13 +741,13 @@ class ItemMarks:
 
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
-    def marks(self) -> Iterator[list[Any]]:
+    def marks(self, executor: Executor) -> Iterator[list[Any]]:
         """Parts of a snapshot: what items have."""
-        return iter_parts((place, *mark) for place, mark in self._marks.copy().items())
+        return iter_parts((place, *mark) for place, mark in executor.copy(self._marks))
 
-    def done(self) -> Iterator[list[Any]]:
+    def done(self, executor: Executor) -> Iterator[list[Any]]:
         """The others: ids that count though their items are done."""
-        return iter_parts(self._done.copy().items())
+        return iter_parts(executor.copy(self._done))
 
     def restore_marks(self, part: list[Any]) -> None:
         """Take a part of `marks`."""

@@ -185,7 +185,7 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
     def snapshot(self) -> Iterator[Any]:
         leases = self._leases.copy()
         return chain(
-            self._keys.snapshot(),
+            self._keys.snapshot(self._executor),
             section("leases", iter_parts((id_, each.ttl, each.due, each.timer.id) for id_, each in leases.items())),
             section("addresses", iter_parts(self._urls.copy().items())),
             section("audience", self._audience.snapshot()),
@@ -550,13 +550,13 @@ class KeySpace:
 
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
-    def snapshot(self) -> Iterator[tuple[str, list[Any]]]:
+    def snapshot(self, executor: Executor) -> Iterator[tuple[str, list[Any]]]:
         """Parts of a snapshot of this moment."""
-        records = self._records.copy()  # which are replaced, never changed
+        records = executor.copy(self._records)  # which are replaced, never changed
         return chain(
             section("revision", [[self.revision]]),
             section("kept", [[self.kept]] if self.kept else []),
-            section("records", iter_parts(map(astuple, records.values()))),
+            section("records", iter_parts(astuple(record) for _, record in records)),
             self._history.snapshot(),
         )
 

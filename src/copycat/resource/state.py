@@ -5,8 +5,8 @@ which is what is encoded and decoded the fastest.
 
     def snapshot(self) -> Iterable[Any]:
         return chain(
-            section("entries", iter_parts(self._entries.copy().items())),  # entries are replaced, never changed
-            section("lifetimes", self._lifetimes.snapshot()),
+            section("entries", iter_parts(self._executor.copy(self._entries))),  # replaced, never changed
+            section("lifetimes", self._lifetimes.snapshot(self._executor)),
         )
 
     def restore(self, parts: Iterable[Any]) -> None:

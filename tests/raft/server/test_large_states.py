@@ -1,25 +1,31 @@
 """Snapshots and comparisons of a large state: taken in many turns, of one moment."""
 
 import asyncio
+from collections import Counter
+from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import date
 from decimal import Decimal
 from enum import Enum
+from functools import partial
 from pathlib import Path
 from typing import Any, get_origin
 
 import pytest
 
 from copycat import CopycatReplica, Storage
+from copycat.collections import DistributedCache, DistributedMap, DistributedSet
+from copycat.coordination import DistributedQueue
 from copycat.errors import SerializationError
 from copycat.io import serializer
 from copycat.io.serializer import STEP_BYTES, Serializer
 from copycat.io.transport import LocalTransport
+from copycat.raft.machine import host, timers
 from copycat.raft.machine.snapshot import Kind
 from copycat.raft.machine.tables import at_once
 from copycat.raft.protocol.entries import Pieces
 from copycat.raft.protocol.wire import PIECE_BYTES, decode_chunks, encode_chunks, encode_msgpack
-from copycat.raft.server import driver
+from copycat.raft.server import driver, snapshots
 from copycat.resource import StateMachine, command, query
 
 
@@ -83,6 +89,40 @@ async def test_commands_wait_until_a_snapshot_has_seen_all_and_the_loop_does_not
         assert file.stat().st_size  # what came after the snapshot is applied again
     async with replica() as cc:
         assert await (await cc.create("jobs", Jobs)).turns() == [6]
+
+
+@pytest.mark.parametrize("is_written", [False, True])
+@pytest.mark.parametrize("kind", [DistributedMap, DistributedSet, DistributedCache, DistributedQueue])
+async def test_no_turn_copies_a_whole_large_resource(
+    kind: Any, is_written: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Neither when it is its turn to be written, nor when a command comes before that."""
+    for module in (timers, host):
+        monkeypatch.setattr(module, "COPIED_AT_ONCE", 10)
+    monkeypatch.setattr(driver, "LOOK_SECONDS", 0)
+    monkeypatch.setattr(snapshots, "MAKING_SECONDS", 0)
+    make, steps, turn = timers.Copies.make, Counter[int](), 0
+
+    def counted(copies: timers.Copies) -> Iterator[None]:
+        for _ in make(copies):
+            steps[turn] += 1
+            yield None
+
+    monkeypatch.setattr(timers.Copies, "make", counted)
+    async with CopycatReplica("a", "a=a:1", storage=Storage(tmp_path), transport=LocalTransport(), thread=False) as cc:
+        much = await cc.create("much", kind)
+        add = getattr(much, "put", None) or much.add
+        add = partial(add, value=0) if kind in (DistributedMap, DistributedCache) else add
+        await asyncio.gather(*(add(number, ttl=3600) for number in range(1000)))
+        taken, written = asyncio.ensure_future(cc.server.take_snapshot()), []
+        while not taken.done():
+            turn += 1
+            written += [add(-turn)] if is_written and turn % 10 == 1 else []
+            await asyncio.sleep(0)
+        await asyncio.gather(taken, *written)
+
+    assert steps.total() >= 200
+    assert max(steps.values()) <= 10
 
 
 @pytest.mark.parametrize("to_compare", [False, True])

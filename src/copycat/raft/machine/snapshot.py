@@ -5,7 +5,7 @@ and refers to what is only ever replaced. The records are made later, a few at a
 order follows from the state alone, so all replicas have the same bytes.
 
 There may be very many resources. So most are looked at only when it is their turn to be written, or just before they
-first change: see `Looks`.
+first change: see `Looks`. A large one is looked at in steps then, between which the member answers others.
 
 A record is a list that begins with its kind. Each section begins with the number of its records, so a missing one is
 noticed. An unknown record is never skipped, because a replica that leaves out part of the state would compute something
@@ -26,7 +26,7 @@ from copycat.raft.machine.executor import LogExecutor
 from copycat.raft.machine.host import MachineHost, Part, concerns_process
 from copycat.raft.machine.sessions import EventBatch, Results, ServerSession
 from copycat.raft.machine.tables import Steps, at_once
-from copycat.raft.machine.timers import Timer
+from copycat.raft.machine.timers import Copies, Timer
 from copycat.raft.protocol.entries import NOT_YET, RECORDS
 from copycat.raft.protocol.levels import Level
 from copycat.raft.protocol.operations import ValueCodec
@@ -82,7 +82,7 @@ def capture(executor: LogExecutor) -> Iterator[list[Any]]:
     Raises SnapshotError, at once or with a record, that names the resource whose state cannot be taken or encoded.
     """
     found = at_once(_sections(executor, lambda host: _machine_view(host, host.look())))
-    return chain.from_iterable(records for _, records in found)
+    return (record for _, records in found for record in records if record is not NOT_YET)
 
 
 def capture_in_steps(executor: LogExecutor) -> Steps[Iterator[list[Any]]]:
@@ -90,12 +90,13 @@ def capture_in_steps(executor: LogExecutor) -> Steps[Iterator[list[Any]]]:
 
     Among the records is NOT_YET, and the parts of a machine may be Pieces: `encode_chunks` knows both.
     """
-    found = yield from _sections(executor, lambda host: _machine_view(host, host.copy()))
+    found = yield from _sections(executor, lambda host: _machine_view(host, host.capture()))
     return chain.from_iterable(chain(records, [NOT_YET]) for _, records in found)
 
 
 def sections(executor: LogExecutor) -> Steps[Iterator[SectionView]]:
-    """The same in pieces with names, in their order, to compare them. Call it between two blocks.
+    """The same in pieces with names, in their order, to compare them. Call it between two blocks. Among the
+    records is NOT_YET.
 
     Of a state machine whose state cannot be taken or encoded only its own records raise SnapshotError.
     """
@@ -117,13 +118,19 @@ def _sections(
     for session in executor.sessions:
         sessions.append(_session_view(session))
         yield None
-    timers, dues = context.timers.view()
-    targets, looks = list(hosts), Looks(hosts, lambda host: at_once(view(host)))
+    copies = Copies()
+    timers, dues = context.timers.view(copies)
+    yield from copies.make()
+    targets, looks = list(hosts), Looks(hosts, view)
     for target in dict.fromkeys([targets[0], *context.own, ACCESS_TARGET]):
         host = hosts.get(target)
         if host is not None and (target == targets[0] or not host.is_small):
             looks.seen(host, (yield from view(host)))
             yield host.where
+    for target, host in hosts.items():
+        if host.is_large:
+            looks.large.add(target)
+        yield None
     head = [
         Kind.HEAD,
         FORMAT_WITH_LEVELS if context.levels else FORMAT,
@@ -160,31 +167,50 @@ class Looks:
     """The state machines that a snapshot has yet to look at, each before it first changes.
 
     `hosts` are those of one moment, by target. Who changes one calls `ReplicaContext.changes` before.
+    large: the targets of those that are better looked at in `steps`.
     """
 
-    def __init__(self, hosts: dict[int, MachineHost], view: Callable[[MachineHost], Iterator[list[Any]]]) -> None:
+    def __init__(
+        self, hosts: dict[int, MachineHost], view: Callable[[MachineHost], Steps[Iterator[list[Any]]]]
+    ) -> None:
+        self.large = set[int]()
         self._unseen = hosts
         self._view = view
+        self._begun: dict[int, Steps[Iterator[list[Any]]]] = {}
         self._seen: dict[int, Iterator[list[Any]]] = {}
 
     def seen(self, host: MachineHost, records: Iterator[list[Any]]) -> None:
         """This one was looked at: these are its records."""
         del self._unseen[host.target]
+        self.large.discard(host.target)
+        self._begun.pop(host.target, None)
         self._seen[host.target] = records
 
+    def steps(self, target: int) -> Iterator[None]:
+        """Look at this one, as far as that is still to be done. What cannot be taken raises with its records."""
+        while (host := self._unseen.get(target)) is not None:
+            if target not in self._begun:
+                self._begun[target] = self._view(host)
+            try:
+                next(self._begun[target])
+            except StopIteration as end:
+                self.seen(host, end.value)
+            except SnapshotError as error:
+                self.seen(host, _refuse(error))
+            else:
+                yield None
+
     def look(self, target: int) -> None:
-        """Look at this one now, if that is still to be done. What cannot be taken raises with its records."""
-        host = self._unseen.get(target)
-        if host is None:
-            return
-        try:
-            self.seen(host, self._view(host))
-        except SnapshotError as error:
-            self.seen(host, _refuse(error))
+        """Take all steps that are left, now."""
+        if target in self._unseen:
+            for _ in self.steps(target):
+                pass
 
     def records(self, target: int) -> Iterator[list[Any]]:
-        """The records of one, looked at now at the latest."""
-        self.look(target)
+        """The records of one, looked at now at the latest; NOT_YET after each step of a large one."""
+        for _ in self.steps(target):
+            if target in self.large:
+                yield NOT_YET
         yield from self._seen.pop(target)
 
 

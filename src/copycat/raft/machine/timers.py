@@ -1,13 +1,13 @@
-"""Timers of state machines in log time; and `Remains`, which frees very many objects little by little.
+"""Timers of state machines in log time; `Remains` and `Copy`, which free and copy very many objects little by little.
 
 Source: protocol §4.3.
 """
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Iterator
 from heapq import heapify, heappop, heappush, heapreplace, merge
-from itertools import chain
-from operator import attrgetter
+from itertools import chain, islice
+from operator import attrgetter, itemgetter
 from typing import Any, Final
 
 from copycat.errors import broken
@@ -163,6 +163,11 @@ class Timers:
                 return timer
         return None
 
+    def is_due(self, target: int, time: int) -> bool:
+        """Whether a timer of this machine may be due at `time`."""
+        schedule = self._schedules.get(target)
+        return schedule is not None and schedule.entry is not None and schedule.entry[0] <= time
+
     def overdue(self, target: int, method: str, time: int) -> int:
         """Count the timers that call this method, are due at `time`, and have yet to fire."""
         schedule, first = self._schedules.get(target), self.next_due()
@@ -281,11 +286,11 @@ class Timers:
 
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
-    def view(self) -> tuple[Iterator[Timer], dict[int, int]]:
+    def view(self, copies: "Copies | None" = None) -> tuple[Iterator[Timer], dict[int, int]]:
         """The timers that will fire, in order of sequence, and when the repeating ones are due next, which is all that
         changes in a timer."""
         methods = [calls for schedule in self._schedules.values() for calls in schedule.calls.values()]
-        timers = [list(each.waiting.values()) for each in methods]
+        timers = [map(itemgetter(1), (copies.of if copies else copy_at_once)(each.waiting)) for each in methods]
         repeating = chain.from_iterable(each.waiting.values() for each in methods if each.repeats)
         dues = {timer.sequence: timer.due for timer in repeating if timer.interval_ms}
         return merge(*timers, key=attrgetter("sequence")), dues
@@ -347,3 +352,40 @@ class Remains:
         if not container:
             self._left.pop()
         return bool(self._left)
+
+
+COPIED_AT_ONCE: Final = 10_000
+"""Entries: less than 1 ms of work."""
+
+
+def copy_at_once(entries: dict[Any, Any]) -> Iterator[tuple[Any, Any]]:
+    """The items of a dict as they are now, in the order in which they were added."""
+    return zip(tuple(dict.keys(entries)), tuple(dict.values(entries)), strict=True)
+
+
+class Copies:
+    """Copies of dicts, which are made little by little after they were asked for, and freed as they are read.
+
+    The dicts must not change until `make` is through.
+    """
+
+    def __init__(self) -> None:
+        self._left: list[tuple[dict[Any, Any], deque[Any]]] = []
+
+    def of(self, entries: dict[Any, Any]) -> Iterator[tuple[Any, Any]]:
+        """Ask for the items of a dict; they may be read after `make`."""
+        if len(entries) <= COPIED_AT_ONCE:
+            return copy_at_once(entries)
+        parts = deque[Any]()
+        self._left.append((entries, parts))
+        return chain.from_iterable(iter(parts.popleft, None))
+
+    def make(self) -> Iterator[None]:
+        """Make them, a part with each step. The collector of cycles soon passes over tuples of plain things."""
+        while self._left:
+            entries, parts = self._left.pop()
+            keys, values = iter(dict.keys(entries)), iter(dict.values(entries))  # an OrderedDict is ten times as slow
+            while some := tuple(islice(keys, COPIED_AT_ONCE)):
+                parts.append(zip(some, tuple(islice(values, COPIED_AT_ONCE)), strict=True))
+                yield None
+            parts.append(None)

@@ -218,6 +218,10 @@ class Executor(Protocol):
         """Free a large dict or list little by little. The machine has put another in its place, and nothing else refers
         to this one."""
 
+    def copy(self, entries: dict[Any, Any]) -> Iterator[tuple[Any, Any]]:
+        """For `snapshot`: the items of a dict as they are now, in the order in which they were added, to be read once
+        after it has returned. A large dict is copied little by little, so the member keeps answering."""
+
     def publish(self, session: Session, instance: int, event_id: int, *arguments: Any, may_miss: bool = False) -> None:
         """Tell a handle something: `instance` of `session`, as they came with one of its commits.
 
@@ -442,6 +446,10 @@ class StateMachine:
     def close(self, session: Session) -> None:
         """A session ended, for whatever reason. See also `own_sessions`."""
 
+    def _ignores(self, _session_id: int) -> bool:
+        """Whether the end of this session certainly changes nothing. A session may have used very many resources."""
+        return False
+
     def delete(self) -> None:
         """The resource was deleted: release what this holds."""
 
@@ -457,7 +465,7 @@ class StateMachine:
 
         Return quickly, because nothing else happens meanwhile. A list is encoded at once, which suits a small state. An
         iterator is asked for its parts a few at a time while commands continue, so it must go over copies made here:
-        `return iter_parts(self.entries.copy().items())`, of entries that are replaced rather than changed. Parts of
+        `return iter_parts(executor.copy(self.entries))`, of entries that are replaced rather than changed. Parts of
         some kilobytes are best. Their order must be the same on every replica: that of a dict is, that of a set is not.
 
         Without an override this is every attribute annotated in the body of the class, as `accounts: dict[str, int]`.

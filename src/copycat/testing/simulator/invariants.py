@@ -12,7 +12,7 @@ Names and numbers are those of reliability §1.
 from bisect import bisect_right, insort
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import chain, zip_longest
+from itertools import zip_longest
 from typing import Any
 
 from copycat.errors import InvariantError, broken, check
@@ -37,7 +37,7 @@ from copycat.raft.core.recovering import Recovering
 from copycat.raft.machine.executor import CommittedBlock, Ended, LogExecutor, Outcome, Raised, Registered
 from copycat.raft.machine.snapshot import sections
 from copycat.raft.machine.tables import at_once
-from copycat.raft.protocol.entries import BlockKind, End
+from copycat.raft.protocol.entries import NOT_YET, BlockKind, End
 from copycat.raft.protocol.messages import AppendResponse, SnapshotId, VoteRequest, VoteResponse
 from copycat.raft.protocol.operations import ConsistencyLevel
 from copycat.raft.server.driver import Driver, Observer
@@ -130,7 +130,8 @@ class Invariants:
         index, state, machines = executor.applied_index, dump_replica(executor), executor.machines
         classes = (type(machines), *(type(host.machine) for host in machines.hosts.values()))
         if self.are_mixed:
-            parts = [*chain.from_iterable(records for _, records in at_once(sections(executor)))]  # as members do
+            found = at_once(sections(executor))  # as members do
+            parts = [record for _, records in found for record in records if record is not NOT_YET]
             stored, first = self._stored.setdefault(index, (parts, member))
             unlike = next((pair for pair in zip_longest(stored, parts) if pair[0] != pair[1]), None)
             check(unlike is None, "30: members of several releases differ", index, first, member, unlike)
