@@ -6,6 +6,7 @@ Source: protocol §2.3, §2.8; docs/topics/durability.md.
 import asyncio
 
 import pytest
+from msgspec.structs import replace
 
 from copycat.collections import DistributedMap
 from copycat.errors import CopycatError, ForeignDirectoryError
@@ -189,3 +190,40 @@ def test_a_copy_from_when_a_member_was_alone_stops_and_disturbs_no_other(
         assert await (await numbers(cluster, "reader")).get("x") == 2
 
     simulate(scenario, members=1, options={"observer": None})
+
+
+@pytest.mark.parametrize("place", [0.0, 0.1, 0.2])
+def test_a_log_that_is_damaged_from_when_its_member_was_alone_is_refilled_and_taken_for_no_copy(place: float) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        values = await numbers(cluster, "writer")
+        for number in range(100):
+            await values.put("x", number)
+        for name in "bc":
+            cluster.join(name)
+            await asyncio.sleep(5)
+        cluster.crash("a")
+        cluster.rot("a", "bit", place)
+        await values.put("x", 100)
+
+        cluster.start("a")
+        await cluster.level()
+        assert cluster.nodes["a"].failure is None
+
+    simulate(scenario, members=1)
+
+
+def test_a_member_knows_the_levels_of_a_leader_that_has_joined_while_it_was_away() -> None:
+    """They decide whether it says who calls, when it passes on a frame. Else every caller lacks a certificate there."""
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        server, newcomer = cluster.nodes["c"].server, cluster.nodes["a"].server
+        assert server is not None
+        assert newcomer is not None
+        identity = server.identity
+
+        identity.hear(replace(newcomer.identity.hello("c"), member_id="d", incarnation=bytes(16), log_end=(0, 0)))
+        assert identity.announced_levels["d"] == identity.announced_levels["a"]
+        identity.note_removed(["d"])
+        assert "d" not in identity.announced_levels
+
+    simulate(scenario)

@@ -168,8 +168,8 @@ class Identity(Struct, kw_only=True):
     def note_removed(self, removed: Sequence[str]) -> None:
         """The removal of these is committed: forget what they announced."""
         self.removed = tuple(removed)
-        for name in self.announced.keys() & set(removed):
-            del self.announced[name]
+        for name in {*self.announced, *self.announced_levels} & set(removed):
+            self.announced.pop(name, None)
             self.announced_levels.pop(name, None)
 
     def has_removed(self, hello: Hello) -> bool:
@@ -219,9 +219,10 @@ class Identity(Struct, kw_only=True):
                 "give each member an id of its own"
             )
         formed = self._take_in(hello)
+        if self.is_formed or hello.member_id in self.ids:  # one that is not known yet may lead
+            self.announced_levels[hello.member_id] = within(hello.levels, hello.level_max)
         if hello.member_id in self.ids:  # a new member that is not known yet says it again when it is dialled
             self.announced[hello.member_id] = hello.types
-            self.announced_levels[hello.member_id] = within(hello.levels, hello.level_max)
             self.reads_held[hello.member_id] = hello.reads_held
         return formed
 
@@ -387,6 +388,8 @@ class Identity(Struct, kw_only=True):
         raft, (last_term, _) = self.raft, hello.log_end
         if raft is None or not last_term or hello.cluster_id != self.cluster_id or hello.member_id in self.ids:
             return
+        if raft.role.name == "passive" and not raft.put_back:
+            return  # its log is damaged, and ends early for that reason; it does not lead before that is refilled
         if raft.voters != (self.member.id,) and not (raft.is_leader and last_term <= raft.term):
             return
         if decode_configuration(raft.membership.body).never_had(hello.member_id):
