@@ -294,3 +294,25 @@ def test_a_program_that_calls_again_and_again_costs_the_leader_a_few_refusals_a_
         cluster.crash("greedy")
 
     simulate(scenario, members=1)
+
+
+@pytest.mark.parametrize("refusals", [0, 300], ids=["told at once", "held back"])
+@pytest.mark.parametrize("later", ["removal", "put"])
+def test_what_is_called_before_a_refusal_has_come_costs_no_other_command(later: str, refusals: int) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        client = await cluster.client()
+        carts, other = [await client.create(path, DistributedMap[int, int]) for path in ("carts", "other")]
+        await client.access.set_quota(path="carts", entries=3)
+        for key in range(3 + refusals):
+            with suppress(OverloadedError):
+                await carts.put(key, 1)
+        await other.put(0, 0)
+
+        together = [carts.put(-1, 1), other.put(1, 1)]
+        await asyncio.sleep(0.001)
+        last = other.remove(0) if later == "removal" else other.put(0, 1)
+        refused, *others = await asyncio.gather(*together, last, return_exceptions=True)
+        assert isinstance(refused, OverloadedError)
+        assert others == [None, 0]
+
+    simulate(scenario, quiet_ms=0)

@@ -223,8 +223,8 @@ class Admission:
                 reason = self._no_room(session) if self._space.problem is None else Reason.NO_SPACE
                 self._reject(origin, session_id, first, reason, problem)
                 continue
-            if first > expected and session_id in self._beyond and not self._frees(frame[_BLOB_AT:], count):  # likewise
-                self._refuse_beyond(origin, session, first, self._beyond[session_id])
+            if first > expected and session_id in self._beyond:  # likewise
+                self._refuse_behind(origin, session, first)
                 continue
             if first != expected:
                 self._out_of_step(origin, session, first, count, expected)
@@ -260,6 +260,12 @@ class Admission:
         if not self._held_back:
             self._held_until = self._now_ms() + HELD_BACK_MS
         self._held_back.append((origin, session, first, beyond.why))
+
+    def _refuse_behind(self, origin: Origin, session: ServerSession, first: int) -> None:
+        """Refuse a batch behind one that was beyond a quota, and not later than that one. The client then sends their
+        commands one by one. Word of a gap would have it send the first batch again, and give up all that is in it."""
+        is_held = any(held is session for _, held, _, _ in self._held_back)
+        self._refuse_beyond(origin, session, first, Beyond(self._beyond[session.id].why, not is_held))
 
     def tell_refusals(self) -> None:
         """Refuse what is beyond a quota and was held back for long enough. To be called at each heartbeat."""
