@@ -285,7 +285,7 @@ async def recover(cluster: SimulatedCluster, workload: Workload, settings: Setti
     await mend(cluster)
     for name in cluster.stranded():
         cluster.crash(name)
-    if all(cluster.hosts[name].is_dead for name in cluster.clients):
+    if all(cluster.hosts[name].is_dead for name in cluster.clients if name != WRITER):
         await workload.begin("client-anew", session_timeout=settings.session_timeout)
     if settings.upgrade:
         await _finish_upgrade(cluster, settings)
