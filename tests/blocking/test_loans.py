@@ -35,8 +35,8 @@ from copycat.errors import (
     IndeterminateError,
     QueryTimeoutError,
 )
-from copycat.io.transport.tap import Tap
-from copycat.raft.client import connections, engine, loan
+from copycat.io.transport.tap import OwnLine, Tap, ThreadLine
+from copycat.raft.client import connections, engine, visit
 from copycat.raft.client.loan import Loan, PreparedCall
 from copycat.resource import PersistenceMode, StateMachine, command, query
 from copycat.testing.processes import free_ports
@@ -68,10 +68,16 @@ class Bank(StateMachine, name="bank"):
 
 @dataclass
 class Place:
-    """A server in this process. open: makes a client of it."""
+    """A server in this process. visit: makes a client of it, which has no event loop yet."""
 
     server: blocking.Copycat
-    open: Callable[..., blocking.Copycat]
+    visit: Callable[..., blocking.Copycat]
+
+    def open(self) -> blocking.Copycat:
+        """Make a client that has its loop, and a connection of that."""
+        cc = self.visit()
+        cc._bridge.wait(cc._awaited.exists, "nothing")
+        return cc
 
     @contextmanager
     def stopped(self) -> Iterator[None]:
@@ -91,7 +97,11 @@ class Place:
 def place(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Place]:
     way = getattr(request, "param", "tcp")
     monkeypatch.setenv("COPYCAT_KEEPER", "0")
-    monkeypatch.setattr(loan, "WAIT_SECONDS", PATIENCE_SECONDS)  # so that nothing depends on how quick the host is
+    monkeypatch.setattr(Tap, "patience", PATIENCE_SECONDS)  # so that nothing depends on how quick the host is
+    monkeypatch.setattr(OwnLine, "patience", PATIENCE_SECONDS)
+    for name in ("BEGIN_SECONDS", "VISIT_SECONDS"):
+        monkeypatch.setattr(visit, name, PATIENCE_SECONDS)
+    monkeypatch.setattr(engine, "MOVE_SECONDS", PATIENCE_SECONDS)
     monkeypatch.setattr(engine, "REST_SECONDS", 0.0)
     monkeypatch.setattr(engine, "RECALL_SECONDS", PATIENCE_SECONDS)
     monkeypatch.setattr(engine, "PATIENCE_SECONDS_MIN", 2 * PATIENCE_SECONDS)  # and no timer ends a loan
@@ -104,7 +114,7 @@ def place(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mo
         serve = partial(blocking.open, id="a", members=f"a={address}", tls=own, resources=[Bank])
         join = partial(blocking.open, f"copycat://{address}", tls=theirs)
     with ExitStack() as stack:
-        yield Place(stack.enter_context(serve(**LONG)), lambda: stack.enter_context(join(**LONG)))
+        yield Place(stack.enter_context(serve(**LONG)), lambda **named: stack.enter_context(join(**LONG | named)))
 
 
 @pytest.fixture
@@ -324,16 +334,17 @@ def test_a_call_to_a_server_that_stands_still_gives_up_in_time_and_takes_its_cou
 @contextmanager
 def while_waiting(monkeypatch: pytest.MonkeyPatch, happening: Callable[[], object]) -> Iterator[None]:
     """This happens on the thread that has sent a call, before it waits: as in a signal handler."""
-    wait = Tap.wait
+    wait = ThreadLine.wait
 
-    def first(tap: Tap, seconds: float) -> bool:
-        monkeypatch.setattr(Tap, "wait", wait)
-        happening()
-        return wait(tap, seconds)
+    def first(line: ThreadLine, seconds: float) -> bool:
+        if seconds:
+            monkeypatch.setattr(ThreadLine, "wait", wait)
+            happening()
+        return wait(line, seconds)
 
-    monkeypatch.setattr(Tap, "wait", first)
+    monkeypatch.setattr(ThreadLine, "wait", first)
     yield
-    assert Tap.wait is wait
+    assert ThreadLine.wait is wait
 
 
 @pytest.mark.parametrize("place", ["directory"], indirect=True)

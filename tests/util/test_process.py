@@ -1,7 +1,7 @@
 """Which kernel runs, and what a process is called where people look for it."""
 
+import _socket
 import os
-import socket
 import sys
 from pathlib import Path
 
@@ -40,13 +40,13 @@ def test_it_is_the_program_with_its_number_and_host(
     monkeypatch: pytest.MonkeyPatch, started: str, program: str
 ) -> None:
     monkeypatch.setattr(sys, "argv", [started])
-    monkeypatch.setattr(socket, "gethostname", lambda: "worker-7")
+    monkeypatch.setattr(_socket, "gethostname", lambda: "worker-7")
 
     assert process_name() == f"{program}[{os.getpid()}]@worker-7"
 
 
 def test_it_is_never_too_long_to_be_told(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "argv", ["ö" * 100])
-    monkeypatch.setattr(socket, "gethostname", lambda: "ü" * 60)
+    monkeypatch.setattr(_socket, "gethostname", lambda: "ü" * 60)
 
     assert SIZE_MAX - 1 <= len(process_name().encode()) <= SIZE_MAX

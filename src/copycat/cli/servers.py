@@ -8,7 +8,7 @@ from typing import Any
 from copycat.cli.command import SettingError
 from copycat.errors import ConfigurationError
 from copycat.io.transport.tcp import TcpTransport
-from copycat.io.transport.tls import TlsSource
+from copycat.io.transport.transport import TlsSource
 from copycat.raft.protocol.members import Member, parse_servers
 from copycat.util.place import SCHEME, DataDirectory, Servers, directory_of, place_of
 

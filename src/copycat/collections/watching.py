@@ -11,7 +11,6 @@ So the copy is the map at one moment, and it continues from there index by index
 """
 
 import logging
-from asyncio import Future
 from collections.abc import (
     AsyncGenerator,
     AsyncIterator,
@@ -42,7 +41,6 @@ from copycat.errors import (
 )
 from copycat.resource import (
     ConsistencyLevel,
-    HandoverFuture,
     OnEnd,
     OnGap,
     Resource,
@@ -52,7 +50,9 @@ from copycat.resource import (
 )
 from copycat.resource.event_stream import Feed, Mirror, change_index, readable
 from copycat.resource.state import Change
+from copycat.resource.subscription import HandoverFuture
 from copycat.util.first_guesses import explain
+from copycat.util.lazy_import import Future
 from copycat.util.listeners import Listener
 from copycat.util.waiting import is_met
 

@@ -29,8 +29,7 @@ from copycat.errors import (
 )
 from copycat.io.msgpack import UNREADABLE
 from copycat.io.transport.tcp import TcpTransport
-from copycat.io.transport.tls import TlsSource
-from copycat.io.transport.transport import Connection, DialError, Transport, reason_of
+from copycat.io.transport.transport import Connection, DialError, TlsSource, Transport, reason_of
 from copycat.raft.protocol.levels import OWN, Level
 from copycat.raft.protocol.members import (
     ChangeOutcome,

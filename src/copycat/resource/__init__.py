@@ -6,8 +6,10 @@ the servers: `StateMachine`, `Executor`, `Commit`, `Session`, `Scheduled`. In pr
 and `Query` classes, or plain operation ids.
 """
 
+from typing import TYPE_CHECKING
+
+from copycat.raft.client.in_flight import RefusedError
 from copycat.raft.client.options import Loss
-from copycat.raft.client.submitter import CopycatFuture, HandoverFuture, RefusedError
 from copycat.raft.protocol.operations import Command, ConsistencyLevel, Operation, PersistenceMode, Query
 from copycat.raft.protocol.rights import NO_RIGHT, Right
 from copycat.raft.protocol.state_machine import (
@@ -29,6 +31,14 @@ from copycat.resource.methods import CommandMethod, OperationMethod, QueryMethod
 from copycat.resource.resource import Resource, ResourceContext, Timeout
 from copycat.resource.state import Audience, iter_parts, rows, section
 from copycat.resource.subscription import OnEnd, OnGap, Subscription, hand_over
+from copycat.util.lazy_import import load_later
+
+if TYPE_CHECKING:
+    from copycat.raft.client.submitter import CopycatFuture, HandoverFuture
+else:  # they need asyncio
+    __getattr__ = load_later(
+        __name__, dict.fromkeys(("CopycatFuture", "HandoverFuture"), "copycat.raft.client.submitter")
+    )
 
 __all__ = [
     "NO_RIGHT",
@@ -77,3 +87,7 @@ __all__ = [
     "section",
     "update_entry",
 ]
+
+
+def __dir__() -> list[str]:
+    return __all__

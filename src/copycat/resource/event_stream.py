@@ -28,9 +28,7 @@ events, by which it also has the commands of watchers.
 Source: protocol §6.
 """
 
-import asyncio
 import logging
-from asyncio import CancelledError, Future
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from itertools import chain, groupby
 from operator import itemgetter
@@ -64,6 +62,7 @@ from copycat.resource.resource import Resource, Timeout
 from copycat.resource.state import NOW, Audience, Change, ChangeHistory, rows, section
 from copycat.resource.subscription import OnEnd, OnGap, Subscription
 from copycat.util.first_guesses import explain, formerly
+from copycat.util.lazy_import import Future, asyncio
 from copycat.util.listeners import Listener, Listeners
 from copycat.util.tasks import fail
 
@@ -493,7 +492,7 @@ class ChangeWatch(AsyncIterator[list[T]], Generic[T]):
             async with self._step:
                 self._steps.add(await anext(self._pages))
                 self._has_begun = True
-        except (CancelledError, CopycatError, TimeoutError):  # which end a generator: the next step has another
+        except (asyncio.CancelledError, CopycatError, TimeoutError):  # which end a generator: the next step has another
             if self._step.expired():
                 raise StopAsyncIteration from None
             seen = self._steps.version
@@ -671,7 +670,7 @@ class Mirror:
         except CopycatError as error:
             return error
 
-    def _end(self, following: asyncio.Task[CopycatError]) -> None:
+    def _end(self, following: "asyncio.Task[CopycatError]") -> None:
         why: CopycatError = ClosedError(f"{self._what} is closed")
         if not following.cancelled() and following.exception() is None:
             why = following.result()

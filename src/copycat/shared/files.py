@@ -11,7 +11,6 @@ Only the process that has locked a file writes it; any may read. The lock tells 
 system releases it when the process ends. Nothing here must survive the system, so nothing is synced.
 """
 
-import asyncio
 import logging
 import os
 from collections.abc import Callable, Collection, Coroutine, Iterator
@@ -27,13 +26,13 @@ from copycat.errors import CopycatError, DirectoryInUseError
 from copycat.io.storage.disk import Disk, LockHandle, OsDisk
 from copycat.io.storage.storage import MEBIBYTE, Storage
 from copycat.io.transport.transport import Connection, Transport
-from copycat.io.transport.unix import UnixTransport
-from copycat.raft.client.connections import HELLO
+from copycat.raft.client.in_flight import HELLO
 from copycat.raft.client.session import LOST_SHARE
 from copycat.raft.protocol.wire import HEADER_ENDED, HEADER_UNREGISTER, Tag, decode_notice, unpack
 from copycat.shared.keeper import NAME
 from copycat.util.address import Address
 from copycat.util.clock import Clock
+from copycat.util.lazy_import import asyncio
 from copycat.util.loop_thread import LoopThread
 from copycat.util.process import boot_id, bury, process_space
 from copycat.util.tasks import TaskOwner
@@ -224,6 +223,12 @@ class SameLoop:
             await last
 
 
+def _unix_transport(path: str) -> Transport:
+    from copycat.io.transport.unix import UnixTransport  # here, because it needs asyncio, and a visit does not
+
+    return UnixTransport(path)
+
+
 class Surroundings(Struct, frozen=True, kw_only=True):
     """The surroundings that the processes of a host have in common; a simulation has its own.
 
@@ -235,7 +240,7 @@ class Surroundings(Struct, frozen=True, kw_only=True):
     disk: SharedDisk = field(default_factory=OsDisk)
     boot: str = field(default_factory=boot_id)
     space: str = field(default_factory=process_space)
-    socket: Callable[[str], Transport] = UnixTransport
+    socket: Callable[[str], Transport] = _unix_transport
     thread: Callable[[str], LoopRunner] = LoopThread
     bury: Callable[[], object] = partial(bury, NAME)
     random: Random | None = None

@@ -6,11 +6,9 @@ data. So the holder starts a small process of Copycat's own as soon as several u
 (`Keeper`). Where there is no keeper, a worker holds: nothing depends on it.
 """
 
-import asyncio
 import logging
 import os
 import re
-import subprocess
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
@@ -22,6 +20,7 @@ from copycat.io.storage.storage import Storage
 from copycat.shared.files import Surroundings
 from copycat.shared.holder import Duty, HeldReplica, MakeServer, ReplicaHolder
 from copycat.shared.keeper import NAME, READY
+from copycat.util.lazy_import import asyncio
 from copycat.util.loop_thread import on_own_thread
 from copycat.util.process import bury
 from copycat.util.waiting import Backoff
@@ -189,6 +188,8 @@ class KeeperProgram:
 
     def _start(self) -> str:
         """Returns why it has not begun, in its own words if it had any; "": it has."""
+        import subprocess  # only here: most programs never hold
+
         if (interpreter := python()) is None:
             return f"this program has its Python built in. {VARIABLE}=0 ends this warning"
         given = [f"{name}={int(value)}" for name, value in self._settings.items() if value is not None]

@@ -5,11 +5,13 @@ Use `monotonic` for delays and timers, `boottime_ms` where time asleep must coun
 in use is told by it from one start to the next, see `raft/server/duties.py`.
 """
 
-import asyncio
+import sys
 import time
 from collections.abc import Callable
 from functools import partial
 from typing import Final, Protocol
+
+from copycat.util.lazy_import import asyncio
 
 CENTURY_SECONDS: Final = 100 * 366 * 86_400
 """A longer time to wait or to live is a mistake of units."""
@@ -31,9 +33,14 @@ class Clock(Protocol):
         ...
 
 
+def running_loop() -> "asyncio.AbstractEventLoop | None":
+    """The event loop that runs on this thread, if one does. This loads nothing."""
+    return asyncio._get_running_loop() if "asyncio" in sys.modules else None
+
+
 def thread_seconds() -> float:
     """Seconds by the clock of the event loop that runs in this thread; where none does, by the machine's."""
-    loop = asyncio._get_running_loop()
+    loop = running_loop()
     return time.monotonic() if loop is None else loop.time()
 
 

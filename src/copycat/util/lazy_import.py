@@ -3,6 +3,9 @@
 So `import copycat` is quick, and a client program does not wait for the code of servers. Loading makes many objects and
 hardly any garbage, for which Python's collector would look again and again: it can be paused, and spared.
 
+Short programs without await never need asyncio, which takes a quarter of their time to load. So the modules that they
+use take `asyncio` and `Future` from here: the real ones if asyncio is loaded by then, and else stand-ins that load it.
+
 A child process has only the thread that forked. What another one was loading would stay half loaded there, and locked
 forever, and a collector that it had paused would stay so. So forks wait until no thread loads a module.
 """
@@ -16,10 +19,13 @@ from _thread import get_ident
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from importlib import _bootstrap
-from typing import Any, Final
+from types import GenericAlias
+from typing import TYPE_CHECKING, Any, Final
 
 LOADING_SECONDS: Final = 10.0
 """So long a fork waits. Some modules run a whole program while they are imported, and are not waited for again."""
+
+MANY_OBJECTS: Final = 2000
 
 _endless: set[str] = set()
 _pausing: set[int] = set()  # the threads that have paused the collector
@@ -42,10 +48,56 @@ def load_later(
             return _module(package, name)
         with paused_collector():  # loading makes many objects, and hardly any garbage
             value = getattr(importlib.import_module(place), name)
+            _count_as_old()
         setattr(sys.modules[package], name, value)  # from now on it is found without this
         return value
 
     return load
+
+
+def _count_as_old() -> None:
+    """Spare the collector its looks at many objects that were loaded just now, a tenth of a short program's time. This
+    puts them into its oldest generation, unless the program has frozen objects itself."""
+    if gc.get_count()[0] > MANY_OBJECTS and not gc.get_freeze_count():
+        gc.freeze()
+        gc.unfreeze()
+
+
+class ModuleOnDemand:
+    """Stands for a module, which is loaded when one of its names is first used."""
+
+    def __init__(self, name: str) -> None:
+        self.__name = name
+
+    def __getattr__(self, name: str) -> Any:
+        value = vars(self)[name] = getattr(importlib.import_module(self.__name), name)
+        return value
+
+
+def class_on_demand(module: str, name: str) -> Any:
+    """Return a class that needs asyncio, if that is loaded. Else a stand-in of the same name: good for annotations, and
+    to call, which loads the class. It is no base class, and nothing is an instance of it."""
+    if "asyncio" in sys.modules:
+        return getattr(importlib.import_module(module), name)
+
+    def make(_cls: type, *arguments: Any) -> Any:
+        return getattr(importlib.import_module(module), name)(*arguments)
+
+    return type(name, (), {"__module__": module, "__new__": make, "__class_getitem__": classmethod(GenericAlias)})
+
+
+if TYPE_CHECKING:
+    import asyncio as asyncio
+    from asyncio import Future as Future
+else:
+    _asyncio = ModuleOnDemand("asyncio")
+
+    def __getattr__(name: str) -> Any:
+        if name == "asyncio":
+            return importlib.import_module(name) if name in sys.modules else _asyncio
+        if name == "Future":
+            return class_on_demand("asyncio", name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
 def module_with(name: str, modules: Iterable[str]) -> str | None:

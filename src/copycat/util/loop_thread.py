@@ -5,7 +5,6 @@ real, so that a busy greenlet costs no session. Greenlets wait for them at a `Ga
 meanwhile.
 """
 
-import asyncio
 import atexit
 import os
 import sys
@@ -21,6 +20,7 @@ from math import inf
 from typing import Any, Final, Generic, ParamSpec, TypeVar
 
 from copycat.errors import ClosedError, ForkedError, ThreadError
+from copycat.util.lazy_import import asyncio
 from copycat.util.open_files import make_room
 from copycat.util.tasks import TaskOwner
 from copycat.util.waiting import Backoff, call_at_beat
@@ -364,7 +364,7 @@ class Context:
 
     __slots__ = ("_process_id", "_thread", "loop")
 
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, loop: "asyncio.AbstractEventLoop") -> None:
         self.loop = loop
         self._thread = threading.current_thread()
         self._process_id = os.getpid()
@@ -396,7 +396,7 @@ class Context:
             )
 
 
-def new_event_loop() -> asyncio.AbstractEventLoop:
+def new_event_loop() -> "asyncio.AbstractEventLoop":
     """A loop of uvloop's where that is installed, else asyncio's own. Raises OSError when there are no more files."""
     if has_greenlets():  # this loop waits by gevent, so that the locks of gevent work on its thread
         make_room(LOOP_FILES)
@@ -413,7 +413,7 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
     return loop
 
 
-def kept_awake(loop: asyncio.AbstractEventLoop) -> asyncio.AbstractEventLoop:
+def kept_awake(loop: "asyncio.AbstractEventLoop") -> "asyncio.AbstractEventLoop":
     """Have a loop of asyncio's wake up at each beat. Another thread wakes it by a byte, which asyncio drops without a
     word if the system has no memory for it."""
     loop.call_soon(call_at_beat, partial(kept_awake, loop))
@@ -425,7 +425,7 @@ def is_loop_thread() -> bool:
     return isinstance(threading.current_thread(), _Thread)
 
 
-async def run_on(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T], *, seconds: float) -> T:
+async def run_on(loop: "asyncio.AbstractEventLoop", work: Coroutine[Any, Any, T], *, seconds: float) -> T:
     """Run `work` on the loop of a member, which may be this one or another thread's, and wait so long for it.
 
     Raises what `work` raises; TimeoutError, and the work is cancelled; ClosedError when that loop is closed.
@@ -456,7 +456,7 @@ class LoopThread:
         self._ended: Future[None]  # the thread has, but for its last breath
 
     @property
-    def loop(self) -> asyncio.AbstractEventLoop:
+    def loop(self) -> "asyncio.AbstractEventLoop":
         """The event loop that the thread runs. Raises ClosedError when it does not run."""
         if self._loop is None:
             raise ClosedError(f"thread {self._name} does not run")
@@ -501,6 +501,38 @@ class LoopThread:
         if isinstance(found := made.get(), Exception):
             raise found
         self._loop, self._thread = found, thread
+
+    def start_later(
+        self, is_needed: Callable[[], bool], load: Callable[[], object], on_failure: Callable[[Exception], object]
+    ) -> None:
+        """Start the thread, which makes a loop when `is_needed` returns True, and ends without one after False.
+
+        load: called before that; it returns the first callback of the loop. on_failure: gets what either raises; then
+        `is_needed` is called again. Raises RuntimeError when there are no more threads.
+        """
+
+        def work() -> None:
+            while is_needed():
+                try:
+                    first: Any = load()
+                    loop = new_event_loop()
+                except Exception as error:
+                    on_failure(error)
+                else:
+                    self._loop = loop
+                    loop.call_soon(first)
+                    self._work(loop, self._ended)
+                    return
+
+        self._ended = Future()
+        thread = _Thread(work, self._name, self._leave)
+        thread.start()
+        self._thread = thread
+
+    def join(self, seconds: float) -> None:
+        """Wait so long for the end of a thread that was not needed."""
+        if self._thread is not None:
+            self._thread.join(seconds)
 
     async def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Run `work` there and wait for it here; cancelling the wait cancels the work.
@@ -575,7 +607,7 @@ class LoopThread:
         if self._thread is not None and self._ended.done():
             self._thread.join()
 
-    def _work(self, loop: asyncio.AbstractEventLoop, ended: "Future[None]") -> None:
+    def _work(self, loop: "asyncio.AbstractEventLoop", ended: "Future[None]") -> None:
         asyncio.set_event_loop(loop)
         try:
             loop.run_forever()
@@ -593,7 +625,7 @@ class LoopThread:
 class _Ending:
     """The last work of a loop, which stops when it is done. `error`: what that raised."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, object] | None) -> None:
+    def __init__(self, loop: "asyncio.AbstractEventLoop", work: Coroutine[Any, Any, object] | None) -> None:
         self.error: Exception | None = None
         self._loop = loop
         self._work = work

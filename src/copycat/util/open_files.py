@@ -16,12 +16,12 @@ process would write, or give away, what they lead to. So nothing is given by its
 Source: fork(2), openat(2), fchown(2), proc(5).
 """
 
+import _socket
 import concurrent.futures.thread  # noqa: F401  # a fork takes its lock, and that of logging: after it has waited here
 import contextlib
 import os
 import pwd
 import resource
-import socket
 import stat
 import sys
 import threading
@@ -83,9 +83,9 @@ def forget(descriptor: int) -> None:
 def stop_listening(descriptor: int) -> None:
     """Give up the port also for a child that was made just before `keep_from_children`. To be called before closing."""
     with suppress(OSError):  # in a child it is no socket any more; and some systems know no such end of a listener
-        listener = socket.socket(fileno=descriptor)
+        listener = _socket.socket(fileno=descriptor)
         try:
-            listener.shutdown(socket.SHUT_RDWR)
+            listener.shutdown(_socket.SHUT_RDWR)
         finally:
             listener.detach()
 

@@ -80,7 +80,7 @@ class Range(NamedTuple):
         raise ConfigurationError(f"{name} is {number!r}; it must be {words}{zero}", option=name)
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False, repr=False)  # each method that is generated costs every program 0.2 ms
 class Options:
     """The base of these classes.
 

@@ -1,7 +1,7 @@
 """This process and its kernel, by names that others recognise; and the children that it did not ask for."""
 
+import _socket  # which loads in a tenth of the time
 import os
-import socket
 import sys
 from contextlib import suppress
 from pathlib import Path
@@ -21,7 +21,7 @@ def process_name(path: str = "") -> str:
     folder, program = os.path.split(path)
     if program == "__main__.py":  # of `python -m`
         program = os.path.basename(folder)
-    name = f"{program[:24]}[{os.getpid()}]@{socket.gethostname()}"
+    name = f"{program[:24]}[{os.getpid()}]@{_socket.gethostname()}"
     return name.encode("utf-8", "replace")[:SIZE_MAX].decode("utf-8", "ignore")
 
 

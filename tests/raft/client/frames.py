@@ -5,7 +5,7 @@ An operation here is a word: `operation("a")` are its bytes, and `read` gives th
 
 from typing import Any
 
-from copycat.raft.client.submitter import encode_operation
+from copycat.raft.client.in_flight import encode_operation
 from copycat.raft.protocol.entries import End
 from copycat.raft.protocol.wire import (
     HEADER_ANSWER,

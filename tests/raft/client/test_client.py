@@ -24,9 +24,8 @@ from copycat.errors import (
     TooLargeError,
 )
 from copycat.raft.client.client import RaftClient
-from copycat.raft.client.in_flight import ENTRY_BYTES_MAX, join_operations
+from copycat.raft.client.in_flight import ENTRY_BYTES_MAX, encode_operation, join_operations
 from copycat.raft.client.options import ClientState, Recovery
-from copycat.raft.client.submitter import encode_operation
 from copycat.raft.protocol.members import Member
 from copycat.raft.protocol.operations import Command, ConsistencyLevel, Query
 from copycat.raft.protocol.wire import DEPTH_MAX, HEADER_QUERY, Tag, decode_operations

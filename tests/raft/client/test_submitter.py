@@ -34,8 +34,8 @@ from copycat.errors import (
     UsageError,
 )
 from copycat.raft.client.client import RaftClient
-from copycat.raft.client.in_flight import BATCH_COUNT_FIRST
-from copycat.raft.client.submitter import CALL_BYTES, PART_COUNT, CopycatFuture, RefusedError
+from copycat.raft.client.in_flight import BATCH_COUNT_FIRST, RefusedError
+from copycat.raft.client.submitter import CALL_BYTES, PART_COUNT, CopycatFuture
 from copycat.raft.protocol.entries import SESSION_WINDOW
 from copycat.raft.protocol.operations import RESULT_TOO_LARGE, ConsistencyLevel, OperationFailure
 from copycat.raft.protocol.wire import Reason, Tag

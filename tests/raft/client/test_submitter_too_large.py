@@ -10,8 +10,8 @@ from copycat import Command, Executor, Query, StateMachine
 from copycat.errors import Outcome, TooLargeError
 from copycat.io.transport import LocalRegistry, LocalTransport
 from copycat.raft import RaftClient, RaftServer
+from copycat.raft.client.in_flight import REFUSALS
 from copycat.raft.client.options import ClientState
-from copycat.raft.client.submitter import REFUSALS
 from copycat.raft.protocol.levels import Level
 from copycat.raft.protocol.operations import RESULTS_TOO_LARGE
 from copycat.raft.protocol.wire import Tag, instead_of

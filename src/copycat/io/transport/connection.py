@@ -27,6 +27,7 @@ from copycat.io.transport.frame import (
     REFUSED,
     TAKEN_BACK,
     VERSION,
+    WHOLE_BYTES,
     FrameDecoder,
     Instead,
     encode_echo,
@@ -667,9 +668,6 @@ AHEAD_BYTES = 16 * 1024
 
 AHEAD_BYTES_MAX = 4 * 1024 * 1024
 """And so much may wait within the connection by then, of all together."""
-
-WHOLE_BYTES = 64 * 1024
-"""To a side that takes parts, a larger frame leaves in parts, and a share is so much: 50 ms at 10 Mbit/s."""
 
 PART_BYTES = 16 * 1024
 

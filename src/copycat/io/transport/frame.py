@@ -54,6 +54,9 @@ _HTTP: Final = (
 _TLS: Final = (b"\x16\x03", b"\x15\x03")  # handshake record (ClientHello), alert record
 
 
+WHOLE_BYTES: Final = 64 * 1024
+"""To a side that takes parts, a larger frame leaves in parts, and a share is so much: 50 ms at 10 Mbit/s."""
+
 PART_MAX: Final = 1 << 20  # bytes of a part: what comes after it should not wait for long
 
 HEAD_BYTES: Final = 64

@@ -1,57 +1,157 @@
-"""A connection of an event loop, written and read by another thread while the loop leaves it alone.
+"""A connection that a thread writes and reads itself: one of an event loop, or one that the thread has dialled.
 
-The loop must still notice what arrives between two uses, and must not wake for what the thread waits for. So it does
-not watch the socket meanwhile, but an epoll of the tap's own. The thread takes the socket out of that for each use.
+A `Tap` is the former. The loop must still notice what arrives between two uses, and must not wake for what the thread
+waits for. So it does not watch the socket meanwhile, but an epoll of the tap's own. The thread takes the socket out of
+that for each use.
 
-A tap does not keep the two apart: see `copycat.raft.client.loan`.
+Neither keeps thread and loop apart: see `copycat.raft.client.loan`.
 
 Source: epoll(7), eventfd(2).
 """
 
 import _socket  # which gevent leaves as it is
-import asyncio
 import os
 import select
-import ssl
 import weakref
+from _queue import Empty
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from typing import Final
+from functools import partial
+from time import monotonic
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from copycat.errors import ProtocolError, TransportError
-from copycat.io.transport.connection import FramedConnection, describe_error
-from copycat.io.transport.frame import encode_echo, encode_frame
-from copycat.io.transport.tls import TlsLayer
-from copycat.util.loop_thread import unpatched
-from copycat.util.open_files import forget, kept_from_children
+from copycat.io.transport.frame import ACCEPTED, PREAMBLE, FrameDecoder, encode_echo, encode_frame
+from copycat.util.address import Address
+from copycat.util.lazy_import import asyncio
+from copycat.util.loop_thread import Mailbox, OwnThread, unpatched
+from copycat.util.open_files import forget, kept_from_children, make_room
+
+if TYPE_CHECKING:
+    import ssl
+
+    from copycat.io.transport.connection import FramedConnection
+    from copycat.io.transport.tls import Cipher
 
 READ_BYTES: Final = 64 * 1024
 
+PATH_BYTES_MAX = 103
+"""The longest name of a socket that every system takes."""
 
-class Tap:
+
+class ThreadLine:
+    """A socket that carries frames, for one thread at a time. counter: has `received_bytes`.
+
+    trouble: why the connection cannot be used any more, as a thread has found. is_in_use: whether a thread may still
+    look at the socket, which is closed only after that. patience: seconds for which a thread waits for an answer.
+    """
+
+    patience = 0.025  # for a call that takes longer, the way through the loop costs nothing
+    _socket: _socket.socket
+    _awaited: tuple[int, ...]  # the files that end a wait
+
+    def __init__(self, remote: str, decoder: FrameDecoder, tls: "Cipher | None", counter: Any) -> None:
+        self._remote = remote
+        self._decoder = decoder
+        self._tls = tls
+        self._counter = counter
+        self._unwritten = b""
+        self.trouble: TransportError | None = None
+        self.is_in_use: Callable[[], object] = bool
+
+    def begin_use(self) -> bool:
+        """A thread is about to write. Returns whether it may."""
+        raise NotImplementedError
+
+    def end_use(self) -> None:
+        """The thread has its answer."""
+
+    def take_back(self, frames: list[bytes]) -> None:
+        """Leave the rest to the loop, and wake a thread that waits. frames: what it has read and not used."""
+        raise NotImplementedError
+
+    def cut(self, why: str) -> None:
+        """End the connection, so that nothing which a thread writes from now on arrives."""
+        self.trouble = self.trouble or TransportError(f"{self._remote}: {why}")
+        with suppress(OSError):  # it has ended already
+            self._socket.shutdown(_socket.SHUT_RDWR)
+
+    @property
+    def is_stuck(self) -> bool:
+        """Whether only the loop can continue: the connection is broken, or has not taken all that was written."""
+        return self.trouble is not None or bool(self._unwritten)
+
+    def write(self, frame: bytes) -> None:
+        """Send a frame, as far as the socket takes it now."""
+        self._write(encode_frame(frame))
+
+    def _write(self, data: bytes) -> None:
+        try:
+            if self._tls is not None:
+                data = self._tls.encrypt(data)
+            self._unwritten = data[self._socket.send(data, _socket.MSG_NOSIGNAL) :]
+        except BlockingIOError:
+            self._unwritten = data
+        except OSError as error:
+            self._fail(error)
+
+    def wait(self, seconds: float) -> bool:
+        """Wait until something has arrived, or the loop has taken the connection back. False when time is up.
+
+        This changes nothing, so it may also be called after `take_back`.
+        """
+        either = select.poll()  # for each wait, because that of gevent belongs to its thread
+        for number in self._awaited:
+            either.register(number, select.POLLIN)
+        return bool(either.poll(seconds * 1000))
+
+    def read(self) -> list[bytes] | None:
+        """The frames that are whole by now; None at the end of the connection, which the loop will find, too."""
+        try:
+            data = self._socket.recv(READ_BYTES)
+            if not data:
+                return None
+            self._counter.received_bytes += len(data)
+            frames = self._decoder.feed(data if self._tls is None else self._tls.decrypt(data))
+        except BlockingIOError:
+            return []
+        except (OSError, ProtocolError) as error:
+            self._fail(error)
+            return None
+        if self._decoder.marks:
+            marks, self._decoder.marks = self._decoder.marks, []
+            self._write(b"".join(map(encode_echo, marks)))
+        return frames
+
+    def _fail(self, error: Exception) -> None:
+        import ssl  # only here: a program that has no loop has not loaded these
+
+        from copycat.io.transport.connection import describe_error
+
+        if isinstance(error, OSError) and error.errno is None and not isinstance(error, ssl.SSLError | ProtocolError):
+            raise error  # not of the system: a signal handler has raised TimeoutError, say
+        self.trouble = TransportError(f"{self._remote}: connection lost: {describe_error(error)}")
+
+
+class Tap(ThreadLine):
     """The way of other threads to the socket of `connection`, until that is closed. Made on its loop.
 
     Raises OSError when the connection has no socket, the system no epoll, or the process no more files.
-
-    trouble: why the connection cannot be used any more, as a thread has found.
-    is_in_use: whether a thread may still look at the
-    socket, which is closed only after that.
     """
 
-    def __init__(self, connection: FramedConnection) -> None:
+    def __init__(self, connection: "FramedConnection") -> None:
+        from copycat.io.transport.tls import TlsLayer  # which the loop has loaded
+
         carrier = connection.carrier
         if carrier is None or (theirs := carrier.get_extra_info("socket")) is None or not hasattr(os, "eventfd"):
             raise OSError("this connection can be used by its event loop only")
         self._connection = connection
         self._loop = asyncio.get_running_loop()
-        self._tls = carrier if isinstance(carrier, TlsLayer) else None
-        self._below = carrier if self._tls is None else self._tls.below
-        self._decoder = connection.decoder
-        self._unwritten = b""
+        tls = carrier if isinstance(carrier, TlsLayer) else None
+        super().__init__(connection.remote, connection.decoder, tls, connection)
+        self._below = carrier if tls is None else tls.below
         self._is_rung = False
         self._on_news: Callable[[], object] | None = None  # while it is open
-        self.trouble: TransportError | None = None
-        self.is_in_use: Callable[[], object] = bool
         with ExitStack() as files:
             self._number = _opened(files, lambda: os.dup(theirs.fileno()))  # the loop closes its own when it likes
             self._bell = _opened(files, lambda: os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC))
@@ -61,6 +161,7 @@ class Tap:
             self._socket.setblocking(False)
             self._close_files = weakref.finalize(self, files.pop_all().close)
         self._close_files.atexit = False
+        self._awaited = self._number, self._bell
         self._loop.add_reader(self._watch.fileno(), self.close)
         connection.on_close.append(self._lost)
 
@@ -111,12 +212,6 @@ class Tap:
             self._connection.hand_over(frames)
             self._connection.resume_reading()
 
-    def cut(self, why: str) -> None:
-        """End the connection, so that nothing which a thread writes from now on arrives."""
-        self.trouble = self.trouble or TransportError(f"{self._connection.remote}: {why}")
-        with suppress(OSError):  # it has ended already
-            self._socket.shutdown(_socket.SHUT_RDWR)
-
     def _lost(self, _connection: object, _error: Exception | None) -> None:
         self.close()
         self.cut("closed")  # or this copy of the socket would keep it open
@@ -126,68 +221,132 @@ class Tap:
 
     # -- on one thread at a time, between `open` and `take_back` -------------------------------------------------------
 
-    def begin_use(self) -> None:
+    def begin_use(self) -> bool:
         """Keep the loop from waking for what arrives. Harmless when repeated."""
         try:
             self._watch.unregister(self._number)
         except FileNotFoundError:
-            return
+            return True
+        return True
 
     def end_use(self) -> None:
         """Let the loop wake for what arrives."""
         self._watch.register(self._number, select.POLLIN)
 
-    @property
-    def is_stuck(self) -> bool:
-        """Whether only the loop can continue: the connection is broken, or has not taken all that was written."""
-        return self.trouble is not None or bool(self._unwritten)
 
-    def write(self, frame: bytes) -> None:
-        """Send a frame, as far as the socket takes it now."""
-        self._write(encode_frame(frame))
+class OwnLine(ThreadLine):
+    """A connection that a thread dials, and that no loop ever gets. Times are those of `time.monotonic`.
 
-    def _write(self, data: bytes) -> None:
+    unread: the frames that the loop is to read, once it has taken over.
+
+    Whatever dials or waits raises OSError, also when the time is over, or CopycatError.
+    """
+
+    patience = 1.0  # then the loop tries another server
+
+    def __init__(self, family: int, place: Any, until: float) -> None:
+        super().__init__(str(place), FrameDecoder(), None, self)
+        self.received_bytes = 0
+        self.unread: list[bytes] = []
+        make_room(1)
+        with ExitStack() as files:
+            number = _opened(files, lambda: _socket.socket(family, _socket.SOCK_STREAM).detach())
+            self._socket, self._awaited = _socket.socket(fileno=number), (number,)
+            files.callback(self._socket.detach)
+            self._socket.settimeout(_left(until))
+            self._socket.connect(place)
+            self._socket.setblocking(False)
+            self.close = weakref.finalize(self, files.pop_all().close)
+        self.close.atexit = False
+
+    @classmethod
+    def to_file(cls, path: str, until: float) -> Self:
+        """Dial a socket that is a file."""
+        if len(os.fsencode(path)) <= PATH_BYTES_MAX:
+            return cls(_socket.AF_UNIX, path, until)
+        from copycat.io.transport.unix import short_name
+
+        with short_name(path) as name:
+            return cls(_socket.AF_UNIX, name, until)
+
+    @classmethod
+    def to_host(cls, address: Address, tls: "ssl.SSLContext | None", until: float) -> Self:
+        """Dial the first address of a host that does not refuse, with TLS if there is a context."""
+        *others, last = _look_up(address, until)
+        for family, place in others:
+            with suppress(OSError):
+                return cls(family, place, until)._over_tcp(address.host, tls, until)
+        return cls(*last, until)._over_tcp(address.host, tls, until)
+
+    def _over_tcp(self, host: str, tls: "ssl.SSLContext | None", until: float) -> Self:
+        with ExitStack() as failure:
+            failure.callback(self.close)
+            self._socket.setsockopt(_socket.IPPROTO_TCP, _socket.TCP_NODELAY, 1)
+            if tls is not None:
+                from copycat.io.transport.tls import Cipher
+
+                (cipher := Cipher()).dial(tls, host, partial(self._exchange, until))
+                self._tls = cipher
+            failure.pop_all()
+        return self
+
+    def _exchange(self, until: float, data: bytes) -> bytes:
+        self._write(data)
+        if self.is_stuck or not self.wait(_left(until)) or not (answer := self._socket.recv(READ_BYTES)):
+            raise TransportError(f"{self._remote}: no handshake of TLS")
+        return answer
+
+    def greet(self, hello: bytes, until: float) -> tuple[bytes, list[bytes]]:
+        """Exchange hellos. Returns that of the other side, and the frames that came with it."""
+        self._write(PREAMBLE + encode_frame(hello))
+        answer, *frames = self.receive(until)
+        if answer[:1] != ACCEPTED:
+            raise TransportError(f"{self._remote}: refused")
+        return answer[1:], frames
+
+    def receive(self, until: float) -> list[bytes]:
+        """Wait for one frame or more."""
+        while not self.is_stuck and self.wait(_left(until)) and (frames := self.read()) is not None:
+            if frames:
+                return frames
+        raise self.trouble or TransportError(f"{self._remote}: no answer")
+
+    def begin_use(self) -> bool:
+        """Not if something has arrived unasked, such as the end: what is not sent has certainly not happened."""
+        return not self.wait(0)
+
+    def take_back(self, frames: list[bytes]) -> None:
+        """End the connection: the loop dials one of its own."""
+        self.unread = frames
+        self.cut("the event loop has taken over")
+        if not self.is_in_use():
+            self.close()
+
+
+def _left(until: float) -> float:
+    """Return the seconds until then. Raises TransportError if there are none."""
+    if (seconds := until - monotonic()) <= 0:
+        raise TransportError("time is up")
+    return seconds
+
+
+def _look_up(address: Address, until: float) -> list[tuple[int, Any]]:
+    """Find the addresses of a host, with their families. A name is looked up on a thread, for that has no timeout."""
+    if address.is_numeric:
+        return [(_socket.AF_INET6 if ":" in address.host else _socket.AF_INET, (address.host, address.port))]
+    found = Mailbox[list[Any]]()
+
+    def search() -> None:
         try:
-            if self._tls is not None:
-                data = self._tls.encrypt(data)
-            self._unwritten = data[self._socket.send(data, _socket.MSG_NOSIGNAL) :]
-        except BlockingIOError:
-            self._unwritten = data
-        except OSError as error:
-            self._fail(error)
+            found.put(_socket.getaddrinfo(address.host, address.port, type=_socket.SOCK_STREAM))
+        except (OSError, UnicodeError):
+            found.put([])
 
-    def wait(self, seconds: float) -> bool:
-        """Wait until something has arrived, or the loop has taken the connection back. False when time is up.
-
-        This changes nothing, so it may also be called after `take_back`.
-        """
-        either = select.poll()  # for each wait, because that of gevent belongs to its thread
-        either.register(self._number, select.POLLIN)
-        either.register(self._bell, select.POLLIN)
-        return bool(either.poll(seconds * 1000))
-
-    def read(self) -> list[bytes] | None:
-        """The frames that are whole by now; None at the end of the connection, which the loop will find, too."""
-        try:
-            data = self._socket.recv(READ_BYTES)
-            if not data:
-                return None
-            self._connection.received_bytes += len(data)
-            frames = self._decoder.feed(data if self._tls is None else self._tls.decrypt(data))
-        except BlockingIOError:
-            return []
-        except (OSError, ProtocolError) as error:
-            self._fail(error)
-            return None
-        if self._decoder.marks:
-            marks, self._decoder.marks = self._decoder.marks, []
-            self._write(b"".join(map(encode_echo, marks)))
-        return frames
-
-    def _fail(self, error: Exception) -> None:
-        if isinstance(error, OSError) and error.errno is None and not isinstance(error, ssl.SSLError | ProtocolError):
-            raise error  # not of the system: a signal handler has raised TimeoutError, say
-        self.trouble = TransportError(f"{self._connection.remote}: connection lost: {describe_error(error)}")
+    with suppress(RuntimeError, Empty):  # no thread; no answer
+        OwnThread(search, "copycat-look-up").start()
+        if infos := found.get(_left(until)):
+            return [(info[0], info[4]) for info in infos]
+    raise TransportError(f"{address.host}: name not found")
 
 
 def _opened(files: ExitStack, opening: Callable[[], int]) -> int:

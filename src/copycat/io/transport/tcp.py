@@ -27,10 +27,9 @@ from copycat.io.transport.tls import (
     Credentials,
     DialledTls,
     NotTlsError,
-    TlsSource,
     Turnstile,
 )
-from copycat.io.transport.transport import Accept, Connection, DialError, FrameHandler, Role
+from copycat.io.transport.transport import Accept, Connection, DialError, FrameHandler, Role, TlsSource
 from copycat.util.address import Address
 from copycat.util.loop_thread import on_own_thread
 from copycat.util.open_files import forget, keep_from_children, stop_listening
@@ -226,6 +225,13 @@ class TcpTransport(GroupedTransport, Buildable):
         if self._credentials is not None:
             self._credentials.close()
         await super().close()
+
+    def _dialling_context(self) -> ssl.SSLContext | None:
+        """The context of `tls`, for a thread that dials by itself. Warns of a certificate that ends soon."""
+        if self._credentials is None:
+            return None
+        self._credentials.look()
+        return self._credentials.contexts.dialling
 
     def _tls_of_dials(self) -> "_TlsDial | None":
         """The way in which TLS is spoken to a listener; None: not at all."""

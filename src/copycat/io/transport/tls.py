@@ -11,7 +11,6 @@ Sources: Python's `ssl`, "Memory BIO Support"; RFC 8446 §5.1, §6.2.
 
 import asyncio
 import logging
-import os
 import re
 import ssl
 from collections import deque
@@ -25,7 +24,7 @@ from msgspec import Struct
 
 from copycat.errors import NOT_ALLOWED, AuthenticationError, ConfigurationError, ProtocolError, TransportError
 from copycat.io.transport.connection import FramedConnection, describe_error, with_short_reads
-from copycat.io.transport.transport import Principal, Role, principal_of
+from copycat.io.transport.transport import Principal, Role, TlsSource, principal_of
 from copycat.util.clock import Clock, SystemClock
 from copycat.util.options import at_fault
 
@@ -38,9 +37,6 @@ OF_MEMBERS: Final = "a key, its own certificate, and that of the CA"
 LOOK_SECONDS: Final = 60.0
 
 _CERTIFICATE: Final = re.compile("-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----", re.DOTALL)
-
-TlsSource = str | os.PathLike[str] | ssl.SSLContext
-"""A PEM file, a directory, or a context that the program has made itself."""
 
 DAY_SECONDS = 86_400
 DAYS_WARNED = 30
@@ -388,17 +384,59 @@ class NotTlsError(ConnectionError):
     """The server there does not speak TLS, or has hung up on it."""
 
 
-class TlsLayer(asyncio.Transport, asyncio.Protocol):
+class Cipher:
+    """The TLS of one connection, for a thread that has the socket itself: see `tap`. Its methods raise ssl.SSLError."""
+
+    def __init__(self) -> None:
+        self._tls: ssl.SSLObject | None = None
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+
+    def dial(self, context: ssl.SSLContext, host: str, exchange: Callable[[bytes], bytes]) -> None:
+        """Shake hands with a member. exchange: sends bytes, and waits for some. Raises AuthenticationError, too."""
+        tls = self._tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
+        while True:
+            try:
+                tls.do_handshake()
+            except ssl.SSLWantReadError:
+                self._incoming.write(exchange(self._outgoing.read()))
+            else:
+                break
+        if (error := _why_no_member(principal_of(tls.getpeercert()))) is not None:
+            raise error
+
+    def encrypt(self, data: bytes) -> bytes:
+        """Return what carries these bytes."""
+        cast(ssl.SSLObject, self._tls).write(data)
+        return self._outgoing.read()
+
+    def decrypt(self, data: bytes) -> bytes:
+        """Return what has arrived whole with these bytes."""
+        self._incoming.write(data)
+        read, parts = cast(ssl.SSLObject, self._tls).read, []
+        with suppress(ssl.SSLWantReadError):
+            while self._incoming.pending and (part := read(RECORD_BYTES)):  # none: the other side has said goodbye
+                parts.append(part)
+        return b"".join(parts)
+
+
+def _why_no_member(principal: Principal | None) -> AuthenticationError | None:
+    """Return why a dialler must not talk to a listener with this certificate; None: it is a member's."""
+    if principal is not None and principal.role is Role.MEMBER:
+        return None
+    shown = f"the certificate of {principal}" if principal is not None else "one without a name of Copycat's"
+    return AuthenticationError(f"{NOT_ALLOWED}the server has to show a member's certificate, not {shown}")
+
+
+class TlsLayer(Cipher, asyncio.Transport, asyncio.Protocol):
     """The base of both ends of a TLS connection. above: the connection. is_named: certificates have to say whose they
     are."""
 
     def __init__(self, above: FramedConnection, *, is_named: bool) -> None:
-        super().__init__()
+        Cipher.__init__(self)
+        asyncio.Transport.__init__(self)
         self._above = above
         self._is_named = is_named
         self.below: asyncio.Transport
-        self._tls: ssl.SSLObject | None = None
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._receive: Callable[[bytes], object] = self._shake  # what is done with bytes at this stage
 
     # What the connection above calls
@@ -450,22 +488,6 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         return self.below.get_extra_info(name, default)
-
-    # What a `Tap` calls, which has the socket itself. Both raise ssl.SSLError
-
-    def encrypt(self, data: bytes) -> bytes:
-        """Return what carries these bytes."""
-        cast(ssl.SSLObject, self._tls).write(data)
-        return self._outgoing.read()
-
-    def decrypt(self, data: bytes) -> bytes:
-        """Return what has arrived whole with these bytes."""
-        self._incoming.write(data)
-        read, parts = cast(ssl.SSLObject, self._tls).read, []
-        with suppress(ssl.SSLWantReadError):
-            while self._incoming.pending and (part := read(RECORD_BYTES)):  # none: the other side has said goodbye
-                parts.append(part)
-        return b"".join(parts)
 
     # What the socket's transport calls
 
@@ -581,12 +603,8 @@ class DialledTls(TlsLayer):
         super()._shake(data)
 
     def _secured(self) -> None:
-        principal = self._above.principal
-        if self._is_named and (principal is None or principal.role is not Role.MEMBER):
-            shown = f"the certificate of {principal}" if principal is not None else "one without a name of Copycat's"
-            self._give_up(
-                AuthenticationError(f"{NOT_ALLOWED}the server has to show a member's certificate, not {shown}")
-            )
+        if self._is_named and (error := _why_no_member(self._above.principal)) is not None:
+            self._give_up(error)
             return
         self._is_begun = True
         self._above.connection_made(self)  # its hello leaves together with the end of the handshake

@@ -31,7 +31,7 @@ from copycat.errors import (
 from copycat.io.storage.disk import Disk, OsDisk
 from copycat.io.storage.snapshots import BackupFile
 from copycat.io.transport.transport import Connection, Transport, reason_of
-from copycat.raft.client.connections import HELLO
+from copycat.raft.client.in_flight import HELLO
 from copycat.raft.protocol.members import decode_hello
 from copycat.raft.protocol.wire import (
     HEADER_BACKUP,

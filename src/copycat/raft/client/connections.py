@@ -27,9 +27,9 @@ from copycat.errors import CopycatError, ProtocolError, TransportError
 from copycat.io.transport.connection import FairQueue, FramedConnection
 from copycat.io.transport.tap import Tap
 from copycat.io.transport.tcp import TcpTransport
-from copycat.io.transport.tls import TlsSource
-from copycat.io.transport.transport import Connection, Transport
-from copycat.raft.protocol.members import Hello, decode_hello, encode_hello
+from copycat.io.transport.transport import Connection, TlsSource, Transport
+from copycat.raft.client.in_flight import HELLO
+from copycat.raft.protocol.members import decode_hello
 from copycat.raft.protocol.wire import (
     HEADER_KEEP_ALIVE,
     HEADER_KEPT,
@@ -42,8 +42,6 @@ from copycat.raft.protocol.wire import (
 from copycat.util.address import Address
 
 _log = logging.getLogger(__name__)
-
-HELLO = encode_hello(Hello(role="client", parts=True))
 
 TOGETHER_BYTES_MAX = 16 * 1024
 """Frames of one turn leave together, up to so many bytes. Beyond that the connection must say whether it takes more."""

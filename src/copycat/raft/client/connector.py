@@ -61,6 +61,7 @@ class Connector:
         self.is_settled = False  # and this server has served it, and given no reason to doubt since
         self._given = [member.address for member in options.servers]
         self._addresses = self._given
+        self._first = ""  # to dial before all others, once
         self._pool = pool
         self._random = random
         self._on_frames = on_frames
@@ -126,6 +127,11 @@ class Connector:
         self._has_cluster = self.is_settled = True
         self._delays.reset()
         self.tried.pop(self.address, None)
+
+    def return_to(self, address: str, hello: Hello) -> None:
+        """The session has begun with this server, over another connection: dial it first."""
+        self._first, self.cluster_id, self.heard[address] = address, hello.cluster_id, hello.member_id
+        self.settle()
 
     def follow(self, leader: str, address: str | None) -> None:
         """The server connected to says that `leader` leads, at `address`: change to one as wished, if there is any.
@@ -203,7 +209,8 @@ class Connector:
         addresses.sort(
             key=lambda each: (each == useless, self._is_hopeless(each), each == self.address, not self._wants(each))
         )
-        return addresses
+        first, self._first = self._first, ""
+        return sorted(addresses, key=first.__ne__)
 
     async def _connect(self, address: str) -> bool:
         began = asyncio.get_running_loop().time()

@@ -1,4 +1,4 @@
-"""Parts of a session: batches of commands, events, queries, reports of what became of them, and what it lends.
+"""Parts of a session: batches, operations and their results, events, queries, reports, and what it lends.
 
 They know no asyncio, no sockets and no clock. `session` puts them together.
 
@@ -7,7 +7,7 @@ Source: protocol §3.7, §5.3, §6.
 
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from math import inf
 from struct import error as StructError  # noqa: N812  # a class
 from typing import Any
@@ -15,10 +15,35 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
-from copycat.errors import ProtocolError, check
+from copycat.errors import (
+    UNKNOWN_OPERATION,
+    ConfigurationError,
+    CopycatError,
+    DecodeError,
+    Outcome,
+    PermissionDeniedError,
+    ProtocolError,
+    ResourceTypeError,
+    SerializationError,
+    TooLargeError,
+    UnknownResourceError,
+    UnknownResourceTypeError,
+    UsageError,
+    application_error,
+    check,
+)
+from copycat.io.msgpack import FLAT, is_deeper, is_of_signal_handler
 from copycat.io.transport.frame import MAX_FRAME
-from copycat.raft.protocol.operations import ConsistencyLevel
+from copycat.raft.protocol.members import Hello, encode_hello
+from copycat.raft.protocol.operations import (
+    RESULT_TOO_LARGE,
+    RESULTS_TOO_LARGE,
+    ConsistencyLevel,
+    OperationFailure,
+    error_for_caller,
+)
 from copycat.raft.protocol.wire import (
+    DEPTH_MAX,
     HEADER_ANSWER,
     HEADER_BATCH,
     HEADER_EVENTS,
@@ -30,12 +55,15 @@ from copycat.raft.protocol.wire import (
     Tag,
     decode_events,
     decode_events_part,
+    decode_operations,
     decode_results,
     encode_msgpack,
     join_array,
     unpack,
 )
 from copycat.util.waiting import Backoff
+
+HELLO = encode_hello(Hello(role="client", parts=True))
 
 # -- reports -----------------------------------------------------------------------------------------------------------
 
@@ -230,6 +258,127 @@ class Batch(Struct, eq=False):
     def operations(self) -> list[bytes]:
         """The operations as they were when they were called."""
         return [bytes(operation) for operation in _split(self.frame[HEADER_BATCH.size :])]
+
+
+# -- operations and their results --------------------------------------------------------------------------------------
+
+_ARE_FLAT = FLAT.issuperset
+
+
+def encode_operation(
+    target: int, instance: int, operation_id: int, arguments: Sequence[Any], what: str, limit: int = ENTRY_BYTES_MAX
+) -> bytes:
+    """One operation of a batch that holds at most `limit` bytes: what `encode_operations` would have made of it.
+
+    Each operation is encoded at the call. So the caller may change the arguments afterwards, and a value that cannot be
+    sent raises at the call.
+
+    Raises SerializationError for an argument MessagePack cannot express or that is nested deeper than servers take it,
+    TooLargeError for more bytes than that.
+    """
+    try:
+        data = encode_msgpack([target, instance, operation_id, *arguments])
+    except (TypeError, ValueError, OverflowError, RecursionError) as error:
+        raise SerializationError(f"{what}: the arguments cannot be sent: {error}") from error
+    if len(data) > DEPTH_MAX and not _ARE_FLAT(map(type, arguments)) and is_deeper(data, DEPTH_MAX):
+        try:
+            decode_operations(join_array([data]))  # as servers do, which refuse whatever came with it too
+        except ProtocolError:
+            raise SerializationError(
+                f"{what}: the arguments cannot be sent: they are nested deeper than {DEPTH_MAX} levels"
+            ) from None
+    if len(data) > limit:
+        way_out = (
+            "send it in parts" if limit == ENTRY_BYTES_MAX else "send it in parts, or raise the transport's max_frame="
+        )
+        raise TooLargeError(
+            f"{what}: an operation of {len(data)} bytes exceeds the limit of {limit}: {way_out}",
+            size_bytes=len(data),
+            limit_bytes=limit,
+        )
+    return data
+
+
+class RefusedError(Exception):
+    """An error that `decode` raises when the result says that nothing was done. `reason`: what the caller gets."""
+
+    def __init__(self, reason: CopycatError) -> None:
+        super().__init__(str(reason))
+        self.reason = reason
+
+
+# What a server may answer instead of executing. A state machine's own exceptions may have these names as well.
+REFUSALS: dict[str, type[UsageError]] = {
+    kind.__name__: kind
+    for kind in (
+        ConfigurationError,
+        PermissionDeniedError,
+        ResourceTypeError,
+        SerializationError,
+        TooLargeError,
+        UnknownResourceError,
+        UnknownResourceTypeError,
+        UsageError,
+    )
+}
+
+
+def resolve(outcome: Resolved) -> None:
+    """Hand every result to its future, unless it is done."""
+    for future, result in zip(outcome.tokens, outcome.results, strict=True):
+        if future.done():
+            continue
+        if result.__class__ is OperationFailure:
+            error = _error_of(result, future.what, outcome.are_commands)
+            future.set_exception(error_for_caller(error, future.decode))
+            continue
+        decode = future.decode
+        try:
+            future.set_result(result if decode is None else decode(result))
+        except Exception as error:  # what decodes is the program's own: it may also have cancelled the future
+            if not future.done():
+                future.set_exception(_undecodable(future.what, error, outcome.are_commands))
+
+
+def _error_of(failure: OperationFailure, what: str, is_command: bool) -> CopycatError:
+    if failure.kind == RESULT_TOO_LARGE:
+        if is_command:
+            message = (
+                f"applied, but the result was too large to be sent: {failure.message}; await such calls one by one"
+            )
+            return TooLargeError(message, outcome=Outcome.APPLIED)
+        return TooLargeError(f"the result is too large to be sent: {failure.message}")
+    if failure.kind == RESULTS_TOO_LARGE:
+        message = (
+            f"applied or not: the results of several calls were too large: {failure.message}; await them one by one"
+        )
+        return TooLargeError(message, outcome=Outcome.UNKNOWN)
+    refusal, outcome = REFUSALS.get(failure.kind), failure.outcome
+    if outcome is Outcome.UNKNOWN:  # an earlier release answers, or wrote the log by then
+        if refusal is None and failure.kind != UNKNOWN_OPERATION:
+            outcome = Outcome.APPLIED  # no refusal has this name
+        elif not is_command:
+            outcome = Outcome.NOT_APPLIED  # whichever it is, a query changes nothing
+    if refusal is None or outcome is Outcome.APPLIED:
+        is_unknown = failure.kind == UNKNOWN_OPERATION and outcome is not Outcome.APPLIED
+        return application_error(failure.kind, f"{what}: {failure.message}" if is_unknown else failure.message, outcome)
+    # Servers know what is gone by its number only.
+    message = f"{what}: {failure.message}" if refusal is UnknownResourceError else failure.message
+    return refusal(message, outcome=outcome)
+
+
+def _undecodable(what: str, error: Exception, is_command: bool) -> Exception:
+    outcome = Outcome.APPLIED if is_command else Outcome.NOT_APPLIED
+    if isinstance(error, RefusedError):
+        return error.reason
+    if isinstance(error, CopycatError):
+        error.outcome = outcome
+        return error
+    if is_of_signal_handler(error):
+        return error
+    failure = DecodeError(f"{what}: the result cannot be decoded: {error!r}", outcome=outcome)
+    failure.__cause__ = error
+    return failure
 
 
 # -- events ------------------------------------------------------------------------------------------------------------

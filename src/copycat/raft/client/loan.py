@@ -18,19 +18,15 @@ A signal handler may stop a thread at any line, for any time. Three rules make t
 """
 
 import threading
-from asyncio import Future
 from collections.abc import Callable, Generator
 from time import monotonic
 from typing import Any, Final
 
-from copycat.io.transport.connection import WHOLE_BYTES
-from copycat.io.transport.tap import Tap
-from copycat.raft.client.in_flight import HEADER_BYTES_MAX, LentSession, Resolved
-from copycat.raft.client.submitter import resolve
+from copycat.io.transport.frame import WHOLE_BYTES
+from copycat.io.transport.tap import ThreadLine
+from copycat.raft.client.in_flight import HEADER_BYTES_MAX, LentSession, Resolved, resolve
+from copycat.util.lazy_import import Future
 from copycat.util.loop_thread import unpatched
-
-WAIT_SECONDS: Final = 0.025
-"""So long a thread waits for an answer itself. For a call that takes longer, the way through the loop costs nothing."""
 
 OPERATION_BYTES_MAX: Final = WHOLE_BYTES - HEADER_BYTES_MAX
 """A larger one leaves in parts."""
@@ -98,7 +94,6 @@ class PreparedCall:
 class Loan:
     """The session and the connection of a client, from when its loop lends them until it takes them back.
 
-    on_news: called on the loop when that needs them back; it is to call `end`.
     is_cut: whether `end` had to give up the connection.
     """
 
@@ -115,7 +110,7 @@ class Loan:
         "is_cut",
     )
 
-    def __init__(self, session: LentSession, tap: Tap, on_news: Callable[[], object]) -> None:
+    def __init__(self, session: LentSession, tap: ThreadLine) -> None:
         self._session = session
         self._tap = tap
         self._users: dict[None, tuple[int, PreparedCall]] = {}  # the one thread that has it, and its call
@@ -129,7 +124,6 @@ class Loan:
         self._is_over = False
         self.is_cut = False
         tap.is_in_use = self._users.__len__
-        tap.open(on_news)
 
     # -- on any thread -------------------------------------------------------------------------------------------------
 
@@ -153,6 +147,20 @@ class Loan:
         resolve(Resolved([call], results, call.consistency is None))
         return True
 
+    def keep(self) -> LentSession | None:
+        """Take it for good, if nothing is under way. Returns the numbers with which the session continues."""
+        user = threading.get_ident(), PreparedCall(b"", None, None, "the end")
+        if self._users.setdefault(None, user) is not user:
+            return None
+        if self._is_over or self._is_torn or self._sent is not None:
+            del self._users[None]
+            return None
+        return self._session
+
+    def has_sent(self, call: PreparedCall) -> bool:
+        """Whether this call may have reached a server, and has no answer."""
+        return self._sent is not None and self._sent[0] is call
+
     def give_back(self, call: PreparedCall) -> None:
         """The thread that makes this call was interrupted, and looks at the connection no more."""
         if (user := self._users.get(None)) is not None and user[1] is call:
@@ -164,16 +172,17 @@ class Loan:
         with self._lock:
             if self._is_over or self._is_torn or self._sent is not None:  # or about to be
                 return False
+            if not tap.begin_use():
+                return False
             self._is_torn = True
             self._sent = call, session.sequence, session.request
-            tap.begin_use()
             tap.write(session.frame(call.operation, call.consistency))
             self._is_torn = False
         return not tap.is_stuck
 
     def _receive(self, call: PreparedCall) -> list[Any] | None:
         session, tap = self._session, self._tap
-        seconds = WAIT_SECONDS if call.seconds is None or call.seconds > WAIT_SECONDS else call.seconds
+        seconds = tap.patience if call.seconds is None or call.seconds > tap.patience else call.seconds
         while tap.wait(seconds):
             with self._lock:
                 if self._is_over:

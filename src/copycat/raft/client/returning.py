@@ -5,12 +5,12 @@ which sessions.
 """
 
 import logging
-from asyncio import Future, get_running_loop
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
 from copycat.errors import CopycatError, IndeterminateError, NotYetSupportedError, RetryableError, SessionError
+from copycat.util.lazy_import import Future, asyncio
 
 _log = logging.getLogger(__name__)
 
@@ -66,7 +66,7 @@ class Returning:
             case IndeterminateError() | SessionError():
                 return  # the next session asks again
             case RetryableError():
-                get_running_loop().call_later(PAUSE_SECONDS, self._ask, owed)
+                asyncio.get_running_loop().call_later(PAUSE_SECONDS, self._ask, owed)
                 return
             case None if asked.result() < 0:  # very many return a part at a time
                 self._ask(owed)

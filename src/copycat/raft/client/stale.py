@@ -27,8 +27,8 @@ from copycat.errors import (
 from copycat.io.transport.tcp import TcpTransport
 from copycat.io.transport.transport import Transport, reason_of
 from copycat.raft.client.client import RaftClient
-from copycat.raft.client.in_flight import Resolved, count_that_fits
-from copycat.raft.client.submitter import CopycatFuture, encode_operation, resolve
+from copycat.raft.client.in_flight import Resolved, count_that_fits, encode_operation, resolve
+from copycat.raft.client.submitter import CopycatFuture
 from copycat.raft.inquiry import ask_status
 from copycat.raft.protocol.operations import ConsistencyLevel
 from copycat.raft.protocol.status import Details, StaleAnswer

@@ -219,8 +219,8 @@ class Executor(Protocol):
         to this one."""
 
     def copy(self, entries: dict[Any, Any]) -> Iterator[tuple[Any, Any]]:
-        """For `snapshot`: the items of a dict as they are now, in the order in which they were added, to be read once
-        after it has returned. A large dict is copied little by little, so the member keeps answering."""
+        """Copy the items of a dict for `snapshot`, in the order in which they were added. They can be read once, after
+        that has returned. A large dict is copied little by little, so the member keeps answering."""
 
     def publish(self, session: Session, instance: int, event_id: int, *arguments: Any, may_miss: bool = False) -> None:
         """Tell a handle something: `instance` of `session`, as they came with one of its commits.

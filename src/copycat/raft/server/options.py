@@ -8,8 +8,7 @@ from typing import ClassVar
 
 from copycat.errors import ConfigurationError
 from copycat.io.storage.storage import Storage
-from copycat.io.transport.tls import TlsSource
-from copycat.io.transport.transport import Transport
+from copycat.io.transport.transport import TlsSource, Transport
 from copycat.raft.core.config import RaftConfig
 from copycat.raft.protocol.members import Member, parse_members
 from copycat.raft.server.memory import Memory, MemoryWatch
