@@ -3,6 +3,7 @@
 import ast
 import gc
 import os
+import re
 import socket
 import subprocess
 import sys
@@ -126,7 +127,7 @@ def test_stand_ins_for_classes_are_neither_bases_nor_asked_for_instances() -> No
         places = ("copycat.util.lazy_import", "copycat.resource.subscription")
         imports = [each for each in ast.walk(tree) if isinstance(each, ast.ImportFrom) and each.module in places]
         names = {name.name for each in imports for name in each.names} & {"Future", "HandoverFuture"}
-        names |= {name for name in ("HandoverFuture", "CopycatFuture", "SSLContext") if f"{name} = class_on" in text}
+        names |= set(re.findall(r"(\w+) = class_on_demand", text))
         for node in ast.walk(tree):
             is_asked = isinstance(node, ast.Call) and getattr(node.func, "id", "") in ("isinstance", "issubclass")
             used = node.bases if isinstance(node, ast.ClassDef) else node.args[1:] if is_asked else []

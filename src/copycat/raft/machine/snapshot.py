@@ -35,6 +35,8 @@ FORMAT = 1
 FORMAT_WITH_LEVELS = 2
 """While no level is above 1 nothing says so, and members of every release have the same bytes."""
 
+WEIGHED_AT_ONCE = 1000
+
 
 class Kind(enum.IntEnum):
     """The kind of a record, which says what follows it. Ids are never reused; an unknown one halts the member."""
@@ -127,10 +129,6 @@ def _sections(
         if host is not None and (target == targets[0] or not host.is_small):
             looks.seen(host, (yield from view(host)))
             yield host.where
-    for target, host in hosts.items():
-        if host.is_large:
-            looks.large.add(target)
-        yield None
     head = [
         Kind.HEAD,
         FORMAT_WITH_LEVELS if context.levels else FORMAT,
@@ -144,7 +142,7 @@ def _sections(
     ]
     levels = [[Kind.LEVELS, sorted(context.levels.items())]] if context.levels else []
     first: list[SectionView] = [
-        (Section.CLOCK, iter([head, *levels])),
+        (Section.CLOCK, chain([head, *levels], looks.weigh())),
         (Section.SESSIONS, chain.from_iterable(map(_session_records, sessions))),
         (Section.TIMERS, _timer_records(timers, dues, dict(machines.hosts), machines.codec)),
     ]
@@ -167,13 +165,13 @@ class Looks:
     """The state machines that a snapshot has yet to look at, each before it first changes.
 
     `hosts` are those of one moment, by target. Who changes one calls `ReplicaContext.changes` before.
-    large: the targets of those that are better looked at in `steps`.
+    large: the targets of those that are better looked at in `steps`; before `weigh`, of all.
     """
 
     def __init__(
         self, hosts: dict[int, MachineHost], view: Callable[[MachineHost], Steps[Iterator[list[Any]]]]
     ) -> None:
-        self.large = set[int]()
+        self.large = set(hosts)
         self._unseen = hosts
         self._view = view
         self._begun: dict[int, Steps[Iterator[list[Any]]]] = {}
@@ -185,6 +183,14 @@ class Looks:
         self.large.discard(host.target)
         self._begun.pop(host.target, None)
         self._seen[host.target] = records
+
+    def weigh(self) -> Iterator[list[Any]]:
+        """Find out which are large; NOT_YET after each step."""
+        for number, target in enumerate(list(self.large), 1):
+            if (host := self._unseen.get(target)) is None or not host.is_large:
+                self.large.discard(target)
+            if number % WEIGHED_AT_ONCE == 0:
+                yield NOT_YET
 
     def steps(self, target: int) -> Iterator[None]:
         """Look at this one, as far as that is still to be done. What cannot be taken raises with its records."""

@@ -163,10 +163,9 @@ class Timers:
                 return timer
         return None
 
-    def is_due(self, target: int, time: int) -> bool:
-        """Whether a timer of this machine may be due at `time`."""
-        schedule = self._schedules.get(target)
-        return schedule is not None and schedule.entry is not None and schedule.entry[0] <= time
+    def targets_due(self, time: int) -> set[int]:
+        """Find the machines that may have a timer due at `time`."""
+        return {target for due, _, target in self._next if due <= time} if self.may_be_due(time) else set()
 
     def overdue(self, target: int, method: str, time: int) -> int:
         """Count the timers that call this method, are due at `time`, and have yet to fire."""
