@@ -11,10 +11,14 @@ import subprocess
 import sys
 import time
 from dataclasses import asdict, dataclass
+from pathlib import Path
 
 from tests.canaries.canary import SOURCE, Canary, let_in
 from tests.canaries.forgetting import HASTE
 from tests.canaries.registry import CANARIES
+
+PLANS = Path(__file__).with_name("plans")
+"""What the search has found before is tried first."""
 
 
 def _new(name: str, module: str, before: str, after: str, danger: str, also: Canary | None = None) -> Canary:
@@ -164,8 +168,14 @@ def by_name(name: str) -> Canary:
 
 def _find(name: str, where: list[str], mishaps: int, kinds: str, begin: str, seconds: float) -> Finding:
     let_in(by_name(name))
-    from copycat_trials.search.plan import Plan  # only now: with the mistake in it
+    from copycat_trials.search.plan import Plan, PlanError  # only now: with the mistake in it
     from copycat_trials.search.search import GROUNDS, Choice, explore, run
+
+    def _problem_of(plan: Plan) -> str:
+        try:
+            return run(plan)
+        except PlanError:  # with the mistake, its steps do not come
+            return ""
 
     logging.disable(logging.CRITICAL)
     ground, *workloads = where
@@ -173,6 +183,11 @@ def _find(name: str, where: list[str], mishaps: int, kinds: str, begin: str, sec
     if begin and (problem := run(plan := Plan.parse(begin))):
         return Finding(mishaps=len(plan.mishaps), schedules=1, seconds=0, plan=begin, problem=problem)
     for most in range(mishaps + 1):
+        kept = [Plan.parse(file.read_text(encoding="utf-8")) for file in sorted(PLANS.glob("*.txt"))]
+        for plan in [each for each in kept if (each.ground, len(each.mishaps)) == (ground, most)]:
+            schedules += 1
+            if problem := _problem_of(plan):
+                return Finding(mishaps=most, schedules=schedules, seconds=0, plan=str(plan), problem=problem)
         for workload in workloads:
             seen: dict[int, int] = {}
             outcome = GROUNDS[ground][0](Plan(ground, workload), 1, None)
@@ -188,12 +203,16 @@ def _find(name: str, where: list[str], mishaps: int, kinds: str, begin: str, sec
     return Finding(mishaps=None, schedules=schedules, seconds=round(time.process_time(), 1))
 
 
-def _find_all() -> None:
-    """Print a line for each mistake about the core or about directories."""
+def _find_all(grounds: list[str]) -> None:
+    """Print a line for each mistake about the core, and about directories (`members`), or on one of these grounds."""
     in_core = [each for each in CANARIES if ".raft.core." in each.module and each.simulation == "cluster"]
     searches = [(each, ("core", "writes", "change", "growth"), "") for each in (*CORE, *in_core)]
-    searches += [(each, ("members", "growth"), "old,empty,away") for each in DIRECTORIES]
+    for each in DIRECTORIES:  # what is found where `also` is taken out, too, may be a consequence of that alone
+        workload = "change" if each.module.endswith("leader") else "growth"
+        searches.append((each, ("members", workload), "empty" if each.module.endswith("identity") else "old,away"))
     for canary, where, kinds in searches:
+        if grounds and where[0] not in grounds:
+            continue
         found = find(canary, *where, mishaps=2, kinds=kinds, seconds=120)
         mishaps = "not found" if found.mishaps is None else f"{found.mishaps} mishaps"
         sys.stdout.write(f"{mishaps:>9} {found.schedules:>6} schedules  {canary.name}\n")
@@ -201,7 +220,7 @@ def _find_all() -> None:
 
 
 if __name__ == "__main__":
-    if sys.argv[1:]:
+    if sys.argv[1:2] == ["--find"]:
         sys.stdout.write(json.dumps(asdict(_find(*json.loads(sys.argv[2])))))
     else:
-        _find_all()
+        _find_all(sys.argv[1:])
