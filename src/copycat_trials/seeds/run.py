@@ -273,7 +273,10 @@ async def mend(cluster: SimulatedCluster) -> None:
     for name, node in cluster.nodes.items():
         if node.may_start:
             cluster.start(name)
-    for name in cluster.forsaken():
+    if removed := [name for name, node in cluster.nodes.items() if node.is_up and cluster.membership.has_left(name)]:
+        await asyncio.sleep(PAUSE_SECONDS)  # until they have read whom they know
+    # With an empty directory one does not know that it was let in before, and keeps asking.
+    for name in (*cluster.forsaken(), *(name for name in removed if cluster.nodes[name].is_lost)):
         cluster.crash(name)
         cluster.nodes[name].has_left = True
     await cluster.elected(LIVENESS_SECONDS)
