@@ -105,6 +105,8 @@ class SimulatedCluster:
         self._rule = self.network.rule
         self.invariants = Invariants()
         self.invariants.on_expired = self._expired
+        self._wiped: set[str] = set()  # and not put back since
+        self._invariants_apart = Invariants()  # first members with empty disks begin another log, with the same numbers
         latest = Release(machines) if machines is not None else Release.of(*resources)
         self.releases = Releases(self, latest, releases or {})
         self.invariants.on_raised, self.invariants.are_mixed = self.releases.check, bool(releases)
@@ -420,12 +422,14 @@ class SimulatedCluster:
                 chooser = self.streams[f"member {name}, start {self._starts}"]
                 node, release = self.nodes[name], self.releases[name]
                 known = self.members if node.member in self.members else [*self.membership.members, node.member]
+                is_apart = self._wiped.issuperset(member.id for member in known)
+                invariants = self._invariants_apart if is_apart else self.invariants
                 node.start(
                     list(dict.fromkeys(known)),
                     release.machines,
                     self.configs.get(name, self.config),
                     chooser,
-                    **{"observer": self.invariants.observer(node.disk), **self._options, **release.options},
+                    **{"observer": invariants.observer(node.disk), **self._options, **release.options},
                 )
 
     def join(self, name: str, *, vote: bool = True) -> None:
@@ -556,6 +560,8 @@ class SimulatedCluster:
         self.crash(name)
         self.note("disk wiped", name)
         self.nodes[name].wipe()
+        self._wiped.add(name)
+        self._invariants_apart = Invariants()
 
     def renew(self, name: str) -> None:
         """Kill a member and give it a new directory, as if it had never run. Only before there is a cluster that it
@@ -571,6 +577,7 @@ class SimulatedCluster:
         self.note("directory put back", name)
         self.invariants.forget(name)
         self.nodes[name].put_back(files)
+        self._wiped.discard(name)
 
     def are_connected(self, some: Iterable[str], others: Iterable[str]) -> bool:
         """Whether these others run, and nothing is between them and any of the first."""

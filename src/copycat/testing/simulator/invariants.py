@@ -370,8 +370,7 @@ class MembershipWatch:
 
     def _note_list(self, raft: Raft, effect: Store) -> None:
         """9: one change at a time, and none before something of the leader's own term is committed."""
-        # The first one stays: a member with an empty disk may begin a cluster of its own, with the same numbers.
-        self.lists.setdefault((effect.first_index, effect.term), effect.body)
+        self.lists[effect.first_index, effect.term] = effect.body
         insort(self.places, (effect.first_index, effect.term))
         if effect.kind == BlockKind.CONFIGURE and effect.term == raft.term:  # else it was deposed in the same step
             term = raft.log.term_at(raft.commit_index)
