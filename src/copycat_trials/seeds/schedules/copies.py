@@ -7,10 +7,14 @@ leader who knows that it lacks something, though not what came later.
 import asyncio
 from random import Random
 
+from copycat.raft.core.raft import Raft
+from copycat.raft.core.recovering import acknowledgements
+from copycat.testing.simulator.cluster import SimulationError
 from copycat_trials.seeds.schedules.schedule import Scene, Schedule, settings_of
 from copycat_trials.seeds.settings import Settings
 
 OLD, NEW = "client-1", "client-2"  # a client of the old leader, and one of the others
+MORE_SECONDS = 30.0
 
 
 def settings(chooser: Random) -> Settings:
@@ -31,8 +35,12 @@ async def _forget_a_term(scene: Scene) -> None:
     old = await cluster.elected()
     back, other = scene.others(old)
     await asyncio.sleep(scene.seconds(0, 1))
-    files = cluster.nodes[back].copy()
-    await asyncio.sleep(scene.seconds(0.5, 1.5))  # the old leader learns that it has more
+    files, copied = cluster.nodes[back].copy(), _raft(scene, back).log.last_index
+    await asyncio.sleep(scene.seconds(0.5, 1.5))
+    # Else only the member that will be away could know of the loss: an exception of docs/topics/durability.md.
+    await cluster.until(
+        lambda: acknowledgements(_raft(scene, old))[back].match_index > copied, MORE_SECONDS, "it to acknowledge more"
+    )
     mend = cluster.partition([old, OLD], [back, other, NEW])
     sleeps = scene.likely(0.8)
     if sleeps:
@@ -47,6 +55,13 @@ async def _forget_a_term(scene: Scene) -> None:
     await asyncio.sleep(scene.seconds(0, 0.5))
     cluster.start(back)
     await asyncio.sleep(scene.seconds(2, 6))
+
+
+def _raft(scene: Scene, name: str) -> Raft:
+    server = scene.cluster.nodes[name].server
+    if server is None or server.driver is None:
+        raise SimulationError(f"{name} does not run")
+    return server.driver.raft
 
 
 async def _forget_what_one_knows(scene: Scene) -> None:
