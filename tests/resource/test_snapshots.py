@@ -263,6 +263,18 @@ def test_a_snapshot_is_of_one_moment_while_it_is_copied_in_steps(seed: int, monk
     assert halves > 10
 
 
+@pytest.mark.parametrize("steps_before", [0, 1, 9])
+@pytest.mark.parametrize("size", [0, 3, 4, 10])
+def test_a_copy_is_whole_whenever_it_is_read(size: int, steps_before: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A `snapshot` that returns a list reads it before any step."""
+    monkeypatch.setattr(timers, "COPIED_AT_ONCE", 3)
+    entries, copies = dict(enumerate("abcdefghij"[:size])), timers.Copies()
+    copy = copies.of(entries)
+    list(islice(copies.make(), steps_before))
+
+    assert list(copy) == list(entries.items())
+
+
 def test_a_snapshot_that_is_given_up_looks_at_nothing_more() -> None:
     history = History(["map"])
     records = capture(history.executor)

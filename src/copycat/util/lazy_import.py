@@ -89,13 +89,14 @@ def class_on_demand(module: str, name: str) -> Any:
 if TYPE_CHECKING:
     import asyncio as asyncio
     from asyncio import Future as Future
+    from asyncio import Lock as Lock
 else:
     _asyncio = ModuleOnDemand("asyncio")
 
     def __getattr__(name: str) -> Any:
         if name == "asyncio":
             return importlib.import_module(name) if name in sys.modules else _asyncio
-        if name == "Future":
+        if name in ("Future", "Lock"):
             return class_on_demand("asyncio", name)
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 

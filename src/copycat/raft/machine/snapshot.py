@@ -35,7 +35,7 @@ FORMAT = 1
 FORMAT_WITH_LEVELS = 2
 """While no level is above 1 nothing says so, and members of every release have the same bytes."""
 
-WEIGHED_AT_ONCE = 1000
+WEIGHED_AT_ONCE = 1000  # resources: less than 1 ms of work
 
 
 class Kind(enum.IntEnum):
@@ -97,9 +97,9 @@ def capture_in_steps(executor: LogExecutor) -> Steps[Iterator[list[Any]]]:
 
 
 def sections(executor: LogExecutor) -> Steps[Iterator[SectionView]]:
-    """The same in pieces with names, in their order, to compare them. Call it between two blocks. Among the
-    records is NOT_YET.
+    """The same in pieces with names, in their order, to compare them. Call it between two blocks.
 
+    Among the records is NOT_YET.
     Of a state machine whose state cannot be taken or encoded only its own records raise SnapshotError.
     """
     view = partial(_patient_view, to_compare=compares_without_defaults(executor))

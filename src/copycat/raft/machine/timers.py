@@ -1,4 +1,4 @@
-"""Timers of state machines in log time; `Remains` and `Copy`, which free and copy very many objects little by little.
+"""Timers of state machines in log time; `Remains` and `Copies` free and copy very many objects little by little.
 
 Source: protocol §4.3.
 """
@@ -369,22 +369,28 @@ class Copies:
     """
 
     def __init__(self) -> None:
-        self._left: list[tuple[dict[Any, Any], deque[Any]]] = []
+        self._making: list[Iterator[None]] = []
 
     def of(self, entries: dict[Any, Any]) -> Iterator[tuple[Any, Any]]:
-        """Ask for the items of a dict; they may be read after `make`."""
+        """Ask for the items of a dict. To read them before `make` is through copies the rest at once."""
         if len(entries) <= COPIED_AT_ONCE:
             return copy_at_once(entries)
-        parts = deque[Any]()
-        self._left.append((entries, parts))
-        return chain.from_iterable(iter(parts.popleft, None))
+        parts = deque[Iterator[tuple[Any, Any]]]()
 
-    def make(self) -> Iterator[None]:
-        """Make them, a part with each step. The collector of cycles soon passes over tuples of plain things."""
-        while self._left:
-            entries, parts = self._left.pop()
+        def make() -> Iterator[None]:
             keys, values = iter(dict.keys(entries)), iter(dict.values(entries))  # an OrderedDict is ten times as slow
-            while some := tuple(islice(keys, COPIED_AT_ONCE)):
+            while some := tuple(islice(keys, COPIED_AT_ONCE)):  # the collector soon passes over tuples of plain things
                 parts.append(zip(some, tuple(islice(values, COPIED_AT_ONCE)), strict=True))
                 yield None
-            parts.append(None)
+
+        def read() -> Iterator[Iterator[tuple[Any, Any]]]:
+            deque(making, maxlen=0)
+            while parts:
+                yield parts.popleft()
+
+        self._making.append(making := make())
+        return chain.from_iterable(read())
+
+    def make(self) -> Iterator[None]:
+        """Make them, a part with each step."""
+        return chain.from_iterable(self._making)

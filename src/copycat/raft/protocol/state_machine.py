@@ -219,8 +219,8 @@ class Executor(Protocol):
         to this one."""
 
     def copy(self, entries: dict[Any, Any]) -> Iterator[tuple[Any, Any]]:
-        """Copy the items of a dict for `snapshot`, in the order in which they were added. They can be read once, after
-        that has returned. A large dict is copied little by little, so the member keeps answering."""
+        """Copy the items of a dict for `snapshot`, in the order in which they were added. They can be read once. A
+        large dict is copied little by little, so the member keeps answering, unless `snapshot` itself reads them."""
 
     def publish(self, session: Session, instance: int, event_id: int, *arguments: Any, may_miss: bool = False) -> None:
         """Tell a handle something: `instance` of `session`, as they came with one of its commits.
@@ -446,7 +446,7 @@ class StateMachine:
     def close(self, session: Session) -> None:
         """A session ended, for whatever reason. See also `own_sessions`."""
 
-    def _ignores(self, _session_id: int) -> bool:
+    def _ignores_end_of_session(self, _session_id: int) -> bool:
         """Whether the end of this session certainly changes nothing. A session may have used very many resources."""
         return False
 
