@@ -26,7 +26,6 @@ from copycat.testing.simulator.cluster import (
     judge_ends_of_sessions,
     simulate,
 )
-from copycat.testing.simulator.invariants import Invariants
 from copycat.testing.simulator.loop import Trace
 from copycat_trials.search.plan import Mishap, Plan, PlanError, PlanOutcome
 
@@ -85,7 +84,7 @@ class MemberSteps(Trace):
         self.is_counting = True
         self.ends = 0.0  # when the last mishap does
         self.forgetful = forgetful
-        self._emptied: dict[str, Invariants] = {}  # of members whose directory is not the one that the cluster knows
+        self._emptied: set[str] = set()  # members whose directory is not the one that the cluster knows
         self._offered: dict[str, Any] = {}
 
     def record(self, time: float, what: str, *facts: object, data: bytes = b"") -> None:
@@ -133,7 +132,7 @@ class MemberSteps(Trace):
 
     def _begin(self, kind: str, name: str) -> None:
         cluster, loop = self.cluster, self.cluster.loop
-        mend: Callable[[], object] = partial(self._start, name)
+        mend: Callable[[], object] = partial(cluster.start, name)
         if kind in FORGETFUL:
             leaders = cluster.invariants.leaders
             self.forgetful[name] = self.forgetful.get(name, False) or leaders[max(leaders)] == name
@@ -148,11 +147,11 @@ class MemberSteps(Trace):
             mend = cluster.partition([name], [other for other in cluster.nodes if other != name], refusing=True)
         elif kind == "old":
             cluster.put_back(name, self.copies[name])
-            self._emptied.pop(name, None)
+            self._emptied.discard(name)
             mend = self._start_all
         elif kind == "empty":
             cluster.wipe(name)
-            self._emptied[name] = Invariants()
+            self._emptied.add(name)
         else:
             cluster.crash(name)
             if name not in self._emptied:  # else there is nothing left to lose
@@ -165,14 +164,6 @@ class MemberSteps(Trace):
         host = self.cluster.nodes[name].host
         if host is not None and host.is_paused:  # it may have been killed since, or all mended
             self.cluster.resume(name)
-
-    def _start(self, name: str) -> None:
-        """Start a member. With an empty directory it may be a cluster of its own until the others tell it more, whose
-        log is another one."""
-        invariants = self.cluster.invariants
-        self.cluster.invariants = self._emptied.get(name, invariants)
-        self.cluster.start(name)
-        self.cluster.invariants = invariants
 
     def _start_all(self) -> None:
         """Start an older copy when all others are there, as docs/topics/durability.md says."""

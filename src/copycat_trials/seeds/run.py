@@ -288,7 +288,7 @@ async def recover(cluster: SimulatedCluster, workload: Workload, settings: Setti
     await mend(cluster)
     for name in cluster.stranded():
         cluster.crash(name)
-    if all(cluster.hosts[name].is_dead for name in cluster.clients if name != WRITER):
+    if len(workload.living) < min(2, settings.clients):  # one that is left of several makes too few calls to judge
         await workload.begin("client-anew", session_timeout=settings.session_timeout)
     if settings.upgrade:
         await _finish_upgrade(cluster, settings)
@@ -298,8 +298,7 @@ async def recover(cluster: SimulatedCluster, workload: Workload, settings: Setti
     await cluster.elected(LIVENESS_SECONDS)  # who led when all was mended may have given up at that moment
     term, calm = max(map(cluster.term, cluster.nodes)), cluster.loop.now + settings.calm_seconds
     before, calls = workload.counts.ok, 5 * len(settings.work)
-    seconds = LIVENESS_SECONDS * max(1.0, settings.pace)  # a single client at a slow pace mostly rests
-    await cluster.until(lambda: workload.counts.ok > before + calls, seconds, "calls to be answered")
+    await cluster.until(lambda: workload.counts.ok > before + calls, LIVENESS_SECONDS, "calls to be answered")
     await answer_all(cluster, LIVENESS_SECONDS)
     await cluster.until(lambda: cluster.loop.now >= calm, LIVENESS_SECONDS, "some calm")
     if elections := max(map(cluster.term, cluster.nodes)) - term:
