@@ -96,7 +96,7 @@ def calls(system: str, url: str) -> dict[str, Callable[[], object]]:
     from celery import Celery
 
     import copycat.celery
-    import copycat.limits  # noqa: F401
+    import copycat.limits  # noqa: F401  # it registers the scheme
 
     if system == COPYCAT:
         from copycat.django import Cache

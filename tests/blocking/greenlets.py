@@ -20,9 +20,9 @@ if patched != "first":
 monkey.patch_all(thread=patched != "sockets", queue=patched != "sockets")
 
 from copycat import blocking  # noqa: E402  # after the patches
-from copycat.errors import ClosedError  # noqa: E402
-from copycat.raft.client.loan import Loan  # noqa: E402
-from copycat.shared.holder import KEEPS  # noqa: E402
+from copycat.errors import ClosedError  # noqa: E402  # after gevent has patched
+from copycat.raft.client.loan import Loan  # noqa: E402  # after gevent has patched
+from copycat.shared.holder import KEEPS  # noqa: E402  # after gevent has patched
 
 real_thread = monkey.get_original("_thread", "get_ident")
 MAIN = real_thread()

@@ -385,21 +385,27 @@ def test_a_command_whose_copycat_is_closed_meanwhile_does_not_say_that_it_was_no
         counter.add()
 
 
+def is_refused_in_a_child(cc: blocking.Copycat, counter: DistributedCounter, socket_number: int) -> bool:
+    """Whether a call fails there, and the socket leads nowhere. The child closes the Copycat, which must do nothing."""
+    if (child := os.fork()) == 0:
+        try:
+            cc.close()
+            counter.add()
+        except ForkedError:
+            os._exit(0 if os.readlink(f"/proc/self/fd/{socket_number}") == os.devnull else 2)
+        finally:
+            os._exit(1)
+    return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
+
+
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_a_child_is_refused_and_has_nothing_of_the_connection(place: Place) -> None:
     cc = place.open()
     counter = cc.create("counter", DistributedCounter)
     lent(cc)
     number = cc._bridge._engine.loan._tap._number  # type: ignore[union-attr]  # it is lent
-    if (child := os.fork()) == 0:
-        try:
-            counter.add()
-        except ForkedError:
-            os._exit(0 if os.readlink(f"/proc/self/fd/{number}") == os.devnull else 2)
-        finally:
-            os._exit(1)
 
-    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
+    assert is_refused_in_a_child(cc, counter, number)
     assert counter.add() == 1
 
 

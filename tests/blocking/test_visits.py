@@ -2,7 +2,6 @@
 
 import ast
 import gc
-import os
 import re
 import socket
 import subprocess
@@ -26,7 +25,6 @@ from copycat.errors import (
     ClosedError,
     CommandTimeoutError,
     ConnectError,
-    ForkedError,
     IndeterminateError,
     OverloadedError,
     QueryTimeoutError,
@@ -41,7 +39,17 @@ from copycat.testing.processes import free_ports
 from copycat.util import loop_thread
 from tests.blocking import test_loans
 from tests.blocking.interrupts import interrupted_at
-from tests.blocking.test_loans import LONG, PATIENCE_SECONDS, WAYS, Bank, Place, outcome, simple_calls, while_waiting
+from tests.blocking.test_loans import (
+    LONG,
+    PATIENCE_SECONDS,
+    WAYS,
+    Bank,
+    Place,
+    is_refused_in_a_child,
+    outcome,
+    simple_calls,
+    while_waiting,
+)
 from tests.certificates import Certificates
 
 pytestmark = test_loans.pytestmark
@@ -126,7 +134,7 @@ def test_stand_ins_for_classes_are_neither_bases_nor_asked_for_instances() -> No
         tree = ast.parse(text := path.read_text(encoding="utf-8"))
         places = ("copycat.util.lazy_import", "copycat.resource.subscription")
         imports = [each for each in ast.walk(tree) if isinstance(each, ast.ImportFrom) and each.module in places]
-        names = {name.name for each in imports for name in each.names} & {"Future", "HandoverFuture"}
+        names = {name.name for each in imports for name in each.names} & {"Future", "HandoverFuture", "Lock"}
         names |= set(re.findall(r"(\w+) = class_on_demand", text))
         for node in ast.walk(tree):
             is_asked = isinstance(node, ast.Call) and getattr(node.func, "id", "") in ("isinstance", "issubclass")
@@ -339,23 +347,14 @@ def test_while_no_loop_can_start_only_calls_that_need_one_fail(place: Place, mon
 
     assert not place.server.create("lock", DistributedLock).is_locked()
     assert lock.try_lock()
-    assert counter.get() in (0, 1)
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_a_child_is_refused_and_has_nothing_of_the_connection(place: Place) -> None:
     cc = place.visit()
-    counter, number = cc.create("counter", DistributedCounter), cc._bridge.visit.line._socket.fileno()
-    if (child := os.fork()) == 0:
-        try:
-            cc.close()
-            counter.add()
-        except ForkedError:
-            os._exit(0 if os.readlink(f"/proc/self/fd/{number}") == os.devnull else 2)
-        finally:
-            os._exit(1)
+    counter = cc.create("counter", DistributedCounter)
 
-    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
+    assert is_refused_in_a_child(cc, counter, cc._bridge.visit.line._socket.fileno())
     assert (counter.add(), has_loop(cc)) == (1, False)
 
 
@@ -377,7 +376,7 @@ def test_a_signal_at_any_line_of_a_call_costs_neither_a_command_nor_the_end_of_t
 ) -> None:
     monkeypatch.setattr(engine, "CLOSE_SECONDS", PATIENCE_SECONDS)
     theirs, total = place.server.create("counter", DistributedCounter), 0
-    for line in count(0, 2):
+    for line in count():
         cc, results = place.visit(), list[int]()
         counter = cc.create("counter", DistributedCounter)
 

@@ -465,7 +465,7 @@ async def test_a_loop_in_another_task_ends_when_its_watch_is_left(
             await bob.put("a", 1)
             assert await seen.news() == [[("a", None, 1)]]
             if not is_in_contact:
-                ann.query = lambda *_, **__: asyncio.get_running_loop().create_future()  # type: ignore[method-assign]
+                ann.query = lambda *_, **__: asyncio.get_running_loop().create_future()  # type: ignore[method-assign]  # no answer comes
                 await bob.put("a", 2)
                 await turns()
             raise LookupError("of the body")

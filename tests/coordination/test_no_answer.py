@@ -73,7 +73,7 @@ async def test_what_another_has_is_no_outage(door: str, timeout: float) -> None:
 async def test_an_outage_is_told_as_one_and_in_time(door: str, timeout: float) -> None:
     kind, _, wait = DOORS[door]
     (ours,) = await handles(Replicas(*KINDS), kind, 1)
-    ours._submit_command = silence  # type: ignore[method-assign]
+    ours._submit_command = silence  # type: ignore[method-assign]  # no answer comes
     client(ours).suspend()
     started = now()
 
@@ -89,7 +89,7 @@ async def test_an_outage_is_told_as_one_and_in_time(door: str, timeout: float) -
 async def test_a_slow_cluster_that_is_there_has_as_long_as_for_any_call() -> None:
     (lock,) = await handles(Replicas(*KINDS), DistributedLock, 1)
     silent = lock.with_timeout(7)
-    silent._submit_command = silence  # type: ignore[method-assign]
+    silent._submit_command = silence  # type: ignore[method-assign]  # no answer comes
     started = now()
 
     with pytest.raises(NoAnswerError):
@@ -102,7 +102,7 @@ async def test_a_slow_cluster_that_is_there_has_as_long_as_for_any_call() -> Non
 async def test_a_cluster_that_goes_away_meanwhile_is_not_waited_for_longer() -> None:
     (lock,) = await handles(Replicas(*KINDS), DistributedLock, 1)
     silent = lock.with_timeout(None)
-    silent._submit_command = silence  # type: ignore[method-assign]
+    silent._submit_command = silence  # type: ignore[method-assign]  # no answer comes
     tries = silent.try_lock()
     await turns()
     client(lock).suspend()

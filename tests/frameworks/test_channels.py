@@ -83,7 +83,7 @@ async def test_each_socket_has_a_message_of_its_own(layer: Layer) -> None:
     order = {"type": "order", "items": [1]}
     await layer.group_send("orders", order)
     await layer.send(ann, order)
-    order["items"].append(2)  # type: ignore[attr-defined]
+    order["items"].append(2)  # type: ignore[attr-defined]  # it is a list
 
     for each in (ann, bob, ann):
         (await layer.receive(each))["items"].pop()

@@ -133,8 +133,9 @@ def test_applications_with_namespaces_share_nothing_of_a_directory(tmp_path: Pat
     settings = pytest.importorskip("django.conf").settings
     if not settings.configured:
         settings.configure()
-    Cache, Layer = pytest.importorskip("copycat.django").Cache, pytest.importorskip("copycat.channels").Layer  # noqa: N806
-    Scheduler = pytest.importorskip("copycat.celery").Scheduler  # noqa: N806
+    Cache = pytest.importorskip("copycat.django").Cache  # noqa: N806  # a class
+    Layer = pytest.importorskip("copycat.channels").Layer  # noqa: N806  # a class
+    Scheduler = pytest.importorskip("copycat.celery").Scheduler  # noqa: N806  # a class
     pytest.importorskip("copycat.limits")
 
     url, once = f"copycat://{tmp_path}/data", limits.parse("1/hour")

@@ -191,7 +191,7 @@ class _Parts(Loader):
                         return found
             raise AttributeError(f"{module.__name__} has no {attribute}")
 
-        module.__getattr__ = find  # type: ignore[method-assign]
+        module.__getattr__ = find  # type: ignore[method-assign]  # a module may have one
 
 
 class _Loader(SourceFileLoader):

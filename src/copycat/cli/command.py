@@ -477,6 +477,7 @@ ADDRESSES = Argument("addresses", metavar="MEMBERS", nargs="?", help="the same a
 
 
 def _undecorated(_options: Namespace) -> int:
+    """Stand for the function of a subcommand until it has one."""
     raise NotImplementedError
 
 
