@@ -8,7 +8,9 @@ After the last mishap all is mended. Then one member alone must lead, and client
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+import gc
+import os
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -56,6 +58,36 @@ MEETING_SECONDS = 2.0
 """For members that start last: by then they have met the others, or lead a cluster of their own."""
 
 
+class LastMishaps:
+    """Tries each of these mishaps in a fork made at its step, so that what came before is run only once."""
+
+    def __init__(self, mishaps: Iterable[Mishap] = ()) -> None:
+        self.by_step: dict[int, list[Mishap]] = {}
+        for mishap in mishaps:
+            self.by_step.setdefault(mishap.step, []).append(mishap)
+        self.borne: set[Mishap] = set()
+        self._is_fork = False
+
+    def fork(self, step: int, begin: Callable[[str, str], None]) -> None:
+        """Let a fork begin each mishap of this step, one after another."""
+        loop = asyncio.get_running_loop()
+        for mishap in self.by_step.pop(step, ()):
+            if not (child := os.fork()):
+                self._is_fork = True
+                self.by_step.clear()
+                gc.disable()  # it would have every page copied
+                asyncio._set_running_loop(loop)  # which a fork forgets
+                return begin(mishap.kind, mishap.member)
+            if not os.waitpid(child, 0)[1]:
+                self.borne.add(mishap)
+        return None
+
+    def end(self, *, is_borne: bool) -> None:
+        """End this process if it is a fork."""
+        if self._is_fork:
+            os._exit(not is_borne)
+
+
 class MemberSteps(Trace):
     """Numbers what members do, and lets mishaps happen to them.
 
@@ -71,8 +103,10 @@ class MemberSteps(Trace):
         left: int,
         forgetful: dict[str, bool],
         seen: dict[int, int] | None,
+        last: LastMishaps,
     ) -> None:
         super().__init__()
+        self._last = last
         cluster = self.cluster = clients.cluster
         self._clients = clients
         self._seen = seen
@@ -88,7 +122,6 @@ class MemberSteps(Trace):
         self._offered: dict[str, Any] = {}
 
     def record(self, time: float, what: str, *facts: object, data: bytes = b"") -> None:
-        super().record(time, what, *facts, data=data)
         nodes = self.cluster.nodes
         if self.is_counting and what == "disk":
             self._step(str(facts[0]), "write")
@@ -97,11 +130,13 @@ class MemberSteps(Trace):
 
     def _step(self, name: str, event: str) -> None:
         number, self.outcome.steps = self.outcome.steps, self.outcome.steps + 1
-        if self.to_come:
+        loop = self.cluster.loop
+        if number in self._last.by_step:
+            loop.call_at_true(loop.now, self._last.fork, number, self._begin)
+        elif self.to_come:
             mishap = self.to_come[0]
             if mishap.step <= number and (mishap.member, mishap.event) == (name, event):
                 self.to_come.pop(0)
-                loop = self.cluster.loop
                 loop.call_at_true(loop.now, self._begin, mishap.kind, name)
         elif self.left and (outline := self._outline(name)) != self._offered.get(name):
             self._offered[name] = outline
@@ -136,6 +171,8 @@ class MemberSteps(Trace):
         if kind in FORGETFUL:
             leaders = cluster.invariants.leaders
             self.forgetful[name] = self.forgetful.get(name, False) or leaders[max(leaders)] == name
+            if is_exception(self.forgetful, is_still=False):  # whatever follows
+                self._last.end(is_borne=True)
         if kind in ("kill", "power", "away"):
             cluster.crash(name, power=kind == "power")
         elif kind == "pause":
@@ -281,6 +318,21 @@ WORKLOADS: Final = {"writes": (3, _write), "growth": (1, _write), "change": (3, 
 
 def play(plan: Plan, left: int, seen: dict[int, int] | None) -> PlanOutcome:
     """Run a workload with these mishaps."""
+    return _play(plan, left, seen, LastMishaps())
+
+
+def borne(plan: Plan, mishaps: Iterable[Mishap]) -> set[Mishap]:
+    """Return those of a plan's branches after which all is well. That takes half as long as playing each."""
+    last = LastMishaps(mishaps)
+    is_borne = False
+    try:
+        is_borne = bool(last.by_step) and not _play(plan, 0, None, last).problem
+    finally:
+        last.end(is_borne=is_borne)
+    return last.borne
+
+
+def _play(plan: Plan, left: int, seen: dict[int, int] | None, last: LastMishaps) -> PlanOutcome:
     outcome = PlanOutcome()
     size, happen = WORKLOADS[plan.workload]
     forgetful: dict[str, bool] = {}
@@ -291,7 +343,7 @@ def play(plan: Plan, left: int, seen: dict[int, int] | None) -> PlanOutcome:
             await cluster.until(partial(_votes, cluster, name), CALM_SECONDS, f"the vote of {name}")
         clients = SteppedClients(cluster)
         writer = await clients.open("writer")
-        steps = cluster.trace = MemberSteps(clients, plan, outcome, left, forgetful, seen)
+        steps = cluster.trace = MemberSteps(clients, plan, outcome, left, forgetful, seen, last)
         async with asyncio.timeout(WORK_SECONDS):
             await asyncio.gather(happen(cluster), clients.write(writer), clients.lock("near"), clients.lock("far"))
         steps.is_counting = False
@@ -300,6 +352,8 @@ def play(plan: Plan, left: int, seen: dict[int, int] | None) -> PlanOutcome:
         await asyncio.sleep(max(steps.ends - cluster.loop.now, 0) + MEETING_SECONDS)
         cluster.heal()
         await _judge(cluster, clients)
+        if not cluster.problems:
+            last.end(is_borne=True)
 
     try:
         simulate(scenario, members=size)

@@ -94,7 +94,10 @@ def explore(plan: Plan, left: int, choice: Choice = ALL, seen: dict[int, int] | 
                 smaller = shrunk(plan, outcome.problem)
                 part.findings[kind(outcome.problem)] = (str(smaller), outcome.problem)
         elif left:
-            plans += [(plan.then(mishap), left - 1) for mishap in reversed(choice.of(outcome.branches))]
+            mishaps = choice.of(outcome.branches)
+            borne = members.borne(plan, mishaps) if (plan.ground, left) == ("members", 1) else set()
+            part.schedules += len(borne)
+            plans += [(plan.then(mishap), left - 1) for mishap in reversed(mishaps) if mishap not in borne]
     return part
 
 

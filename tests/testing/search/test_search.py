@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from copycat.testing.simulator.cluster import SimulatedCluster
 from copycat_trials.search import members
 from copycat_trials.search.plan import Mishap, Plan, PlanError
 from copycat_trials.search.search import GROUNDS, Choice, explore, first_mishaps, run, search, shrunk
@@ -120,6 +121,23 @@ def test_whole_members_try_a_second_mishap_once_in_each_situation() -> None:
     merged, whole = members.play(second, 1, seen), members.play(second, 1, None)
     assert merged.alike > 0
     assert len(merged.branches) + merged.alike == len(whole.branches)
+
+
+def test_forks_bear_the_mishaps_that_whole_runs_bear(monkeypatch: pytest.MonkeyPatch) -> None:
+    judge = members._judge
+
+    async def strict(cluster: SimulatedCluster, clients: members.SteppedClients) -> None:
+        """Fails for some mishaps, by something that each step before has had a part in."""
+        assert cluster.trace.outcome.steps % 2
+        await judge(cluster, clients)
+
+    first = first_mishaps("members", "writes", Choice(frozenset({"isolate"})))[40]
+    mishaps = members.play(first, 1, None).branches[::19]
+    monkeypatch.setattr(members, "_judge", strict)
+    borne = members.borne(first, mishaps)
+
+    assert borne == {each for each in mishaps if not run(first.then(each))}
+    assert 0 < len(borne) < len(mishaps)
 
 
 def test_a_search_goes_on_where_it_ended(tmp_path: Path) -> None:
