@@ -128,6 +128,46 @@ def test_a_short_program_loads_asyncio_only_when_it_needs_it(where: str, then: s
         assert not sessions(Place(server, blocking.open))
 
 
+COMMANDS = """
+import sys
+from copycat.cli.main import main
+from copycat.raft.client import visit
+
+visit.BEGIN_SECONDS = visit.VISIT_SECONDS = 100
+visit.KEEP_ALIVES_PER_TIMEOUT = 0.01
+for line in sys.stdin:
+    print(main([*line.split(), "--members", sys.argv[1], "--timeout", "1000"]), "asyncio" in sys.modules)
+"""
+TYPED = {
+    "put users ann 41": "ann: 41\n0 False",
+    "get users ann": "41\n0 False",
+    "remove users ann": "ann: removed, it was 41\n0 False",
+    "get users ann --json": "1 False",
+    "get nothing": "1 False",
+    "put value 1": "1\n0 False",
+    "get value": "1\n0 False",
+    "remove value": "removed, it was 1\n0 False",
+    "put count 2": "2\n0 False",
+    "get count": "2\n0 False",
+    "put users 7 8": "7: 8\n0 True",  # which asks whether its keys are numbers
+    "get users": "7\t8\n0 True",
+}
+
+
+@pytest.mark.parametrize("where", ["directory", "server"])
+def test_commands_on_one_key_or_value_load_no_asyncio(where: str, tmp_path: Path) -> None:
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    is_shared = where == "directory"
+    with blocking.open(tmp_path, shared=True) if is_shared else blocking.open(id="a", members=f"a={address}") as server:
+        server.create("value", blocking.DistributedAtomicValue[int])
+        server.create("count", DistributedCounter)
+        command = [sys.executable, "-W", "error", "-c", COMMANDS, str(tmp_path) if is_shared else address]
+        done = subprocess.run(command, input="\n".join(TYPED), capture_output=True, text=True, check=False)
+
+        assert done.stdout.splitlines() == "\n".join(TYPED.values()).splitlines(), done.stderr
+        assert not sessions(Place(server, blocking.open))
+
+
 def test_stand_ins_for_classes_are_neither_bases_nor_asked_for_instances() -> None:
     """That would work in every test, which has asyncio loaded, and not in a short program."""
     for path in Path(copycat.__file__).parent.rglob("*.py"):

@@ -24,7 +24,7 @@ from copycat.cli.command import (
     quiet,
 )
 from copycat.cli.servers import named, reached
-from copycat.cli.shell import GUARD, Shell
+from copycat.cli.shell import GUARD, Shell, entry_at, resource_at
 from copycat.coordination import (
     DistributedLeaderElection,
     DistributedLock,
@@ -217,9 +217,9 @@ class _Holder:
     async def _scopes(self, shell: Shell) -> Callable[..., HeldScope[Any]]:
         """Return a function that makes a scope for what is at the path; there is a lock or a semaphore afterwards."""
         path, limit = self._options.name, self._options.limit
-        if await shell.entry_of(path) is None:
+        if await entry_at(shell, path) is None:
             await shell.create(path, DistributedLock if limit is None else DistributedSemaphore)
-        kind, handle = await shell.at(path)
+        kind, handle = await resource_at(shell, path)
         if isinstance(handle, DistributedSemaphore) and limit is not None:
             return partial(handle.hold, limit=limit)
         if isinstance(handle, DistributedSemaphore):

@@ -15,6 +15,7 @@ from copycat.cli.shell import (
     UNREADABLE,
     Listed,
     Shell,
+    resource_at,
     run_in_session,
     short_name,
 )
@@ -142,7 +143,7 @@ async def _ask(shell: Shell, listed: Listed) -> Any:
     if not listed.is_readable:
         return hidden
     try:
-        _, handle = await shell.at(listed.path)
+        _, handle = await resource_at(shell, listed.path)
         return await handle.query(LINE, LINE_MAX, what="locks")
     except UnknownResourceError:
         return None
@@ -185,7 +186,7 @@ def release(options: Namespace) -> int:
 
 async def _release(shell: Shell, options: Namespace) -> int:
     path = options.path
-    kind, handle = await shell.at(path)
+    kind, handle = await resource_at(shell, path)
     if not kind.is_claimed:
         raise ResourceTypeError(f"{path!r} is a {kind.name}, which cannot be held")
     claims: list[Any] = await handle.query(LINE, LINE_MAX, what="release")
@@ -287,7 +288,7 @@ STATES: Final = {
 
 async def _items(shell: Shell, options: Namespace) -> dict[str, tuple[int, Sequence[Any]]]:
     """By state: how many items there are, and the first of them."""
-    kind, handle = await shell.at(options.path)
+    kind, handle = await resource_at(shell, options.path)
     if not isinstance(handle, DistributedQueue):
         raise ResourceTypeError(f"{options.path!r} is a {kind.name}, not a queue: copycat get {options.path}")
     lengths: list[int] = await handle.query(LENGTHS, what="queue")

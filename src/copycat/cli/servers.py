@@ -7,7 +7,6 @@ from typing import Any
 
 from copycat.cli.command import SettingError
 from copycat.errors import ConfigurationError
-from copycat.io.transport.tcp import TcpTransport
 from copycat.io.transport.transport import TlsSource
 from copycat.raft.protocol.members import Member, parse_servers
 from copycat.util.place import SCHEME, DataDirectory, Servers, directory_of, place_of
@@ -35,6 +34,7 @@ def reached(options: Namespace) -> AbstractAsyncContextManager[Way]:
     if isinstance(place, Servers):
         return nullcontext(servers_of(named(options), options.tls))
     from copycat.cli.guest import sharing  # here, for it brings all of a server, which others need not wait for
+    from copycat.io.transport.tcp import TcpTransport
 
     return sharing(place.path, TcpTransport(tls=options.tls), options.resources)
 
@@ -49,6 +49,7 @@ def servers_of(named: str, tls: TlsSource | None) -> Way:
     if isinstance(place, Servers):
         return members_of(named, "nor is there such a directory"), {"tls": place.tls or tls}
     from copycat.cli.guest import holder_of_shared  # likewise
+    from copycat.io.transport.tcp import TcpTransport
 
     return holder_of_shared(place.path, TcpTransport(tls=tls))
 

@@ -6,16 +6,19 @@ read and write values of types that only users' programs know, too.
 With `--stale`, a command reads what one member has, also while there is no leader, and says how old that may be.
 """
 
-import asyncio
+import os
 import sys
 from argparse import Namespace
-from collections.abc import Callable, Coroutine, Iterable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from contextlib import closing, suppress
 from datetime import UTC, datetime
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypeVar
 
 from msgspec.structs import replace
 
+import copycat
+from copycat.blocking.bridge import Bridge
 from copycat.cli.command import (
     CLUSTER,
     JSON_LINES,
@@ -28,11 +31,12 @@ from copycat.cli.command import (
     tell,
     timeout,
 )
-from copycat.cli.servers import reached
+from copycat.cli.servers import named, place_named, reached, servers_of
 from copycat.cli.text import table
 from copycat.client import CopycatClient
 from copycat.collections import DistributedMap
 from copycat.errors import (
+    CopycatError,
     NotYetSupportedError,
     PermissionDeniedError,
     ResourceTypeError,
@@ -40,7 +44,9 @@ from copycat.errors import (
     TooLargeError,
     UnknownResourceError,
 )
+from copycat.handle import Copycat
 from copycat.io.serializer import Serializer
+from copycat.io.storage.storage import LOCK_FILE
 from copycat.kinds.kind import KINDS, Asked, ResourceKind, json_or_text
 from copycat.kinds.notation import read_key, read_value, show_key, show_value
 from copycat.raft.protocol.rights import Act, Right
@@ -48,6 +54,8 @@ from copycat.resource.guard import Guard
 from copycat.resource.operations import GET, LIST, PAGE_MAX, RIGHTS, SOME_SESSIONS, Entry
 from copycat.resource.resource import Resource
 from copycat.transaction import is_line
+from copycat.util.lazy_import import asyncio
+from copycat.util.place import Servers
 
 if TYPE_CHECKING:
     from copycat.raft.client.stale import StaleClient
@@ -143,41 +151,6 @@ class Shell(CopycatClient):
         """Have the cluster end the session of another client. Raises as `RaftClient.administer`."""
         await self._session.administer(Act.END_SESSION, session_id, timeout=self._timeout)
 
-    async def at(self, path: str) -> tuple[ResourceKind, Resource]:
-        """Find what is at the path: of which kind, and a handle on it. Creates nothing.
-
-        Raises UnknownResourceError when there is nothing, ResourceTypeError for a type that only programs know.
-        """
-        entry = await self.entry_of(path)
-        if entry is None:
-            raise UnknownResourceError(f"there is no resource at {path!r}; copycat resources lists those there are")
-        kind = KINDS.get(entry[1])
-        if kind is None:
-            raise ResourceTypeError(
-                f"{path!r} is of your own type {entry[1]!r}: your programs read and write it, copycat export shows it"
-            )
-        if kind.elsewhere is not None:
-            raise ResourceTypeError(f"{path!r} is {kind.elsewhere}")
-        return kind, await self.get(path, kind.handle)
-
-    async def guard(self, held: tuple[str, int] | None) -> Guard | None:
-        """Return the guard for a write that rests on a lock. Raises as `at`; ResourceTypeError for what cannot be
-        held."""
-        if held is None:
-            return None
-        from copycat.coordination.claims import Claimant
-
-        path, token = held
-        kind, handle = await self.at(path)
-        if not isinstance(handle, Claimant):
-            raise ResourceTypeError(f"--guard: {path!r} is a {kind.name}, which cannot be held")
-        return handle._by_token(token)
-
-    async def entry_of(self, path: str) -> Entry | None:
-        """Return what the catalog has on the path; None if there is nothing."""
-        entry: Entry | None = await self._query(GET, (self._whole(path),), ..., f"get {path!r}")
-        return entry
-
     async def entries(self, prefix: str) -> list[Listed]:
         """Everything whose path begins with `prefix`, in order."""
         found: list[Listed] = []
@@ -217,6 +190,44 @@ class Shell(CopycatClient):
                 break
             found |= {id_: (timeout_ms, name) for id_, timeout_ms, name in rows}
         return found
+
+
+async def entry_at(cc: Copycat, path: str) -> Entry | None:
+    """Return what the catalog has on the path; None if there is nothing."""
+    entry: Entry | None = await cc._query(GET, (cc._whole(path),), ..., f"get {path!r}")
+    return entry
+
+
+async def resource_at(cc: Copycat, path: str) -> tuple[ResourceKind, Resource]:
+    """Find what is at the path: of which kind, and a handle on it. Creates nothing.
+
+    Raises UnknownResourceError when there is nothing, ResourceTypeError for a type that only programs know.
+    """
+    entry = await entry_at(cc, path)
+    if entry is None:
+        raise UnknownResourceError(f"there is no resource at {path!r}; copycat resources lists those there are")
+    kind = KINDS.get(entry[1])
+    if kind is None:
+        raise ResourceTypeError(
+            f"{path!r} is of your own type {entry[1]!r}: your programs read and write it, copycat export shows it"
+        )
+    if kind.elsewhere is not None:
+        raise ResourceTypeError(f"{path!r} is {kind.elsewhere}")
+    return kind, await cc.get(path, kind.handle)
+
+
+async def _guard(cc: Copycat, held: tuple[str, int] | None) -> Guard | None:
+    """Return the guard for a write that rests on a lock. Raises as `resource_at`; ResourceTypeError for what cannot be
+    held."""
+    if held is None:
+        return None
+    from copycat.coordination.claims import Claimant
+
+    path, token = held
+    kind, handle = await resource_at(cc, path)
+    if not isinstance(handle, Claimant):
+        raise ResourceTypeError(f"--guard: {path!r} is a {kind.name}, which cannot be held")
+    return handle._by_token(token)
 
 
 class StaleShell(Shell):
@@ -272,6 +283,46 @@ def run_in_session(options: Namespace, do: Callable[[Shell, Namespace], Coroutin
         return asyncio.run(work())
 
 
+Found = tuple[ResourceKind, Resource, Asked]
+
+
+def run_on_resource(
+    options: Namespace,
+    find: Callable[[Copycat, Namespace], Awaitable[Found]],
+    do: Callable[[ResourceKind, Resource, Asked, Namespace], Awaitable[None]],
+) -> None:
+    """Find a resource, and do something with it. Simple calls need no event loop. Raises as `run_in_session`."""
+
+    async def both(shell: Shell, options: Namespace) -> None:
+        await do(*await find(shell, options), options)
+
+    with quiet():
+        if (bridge := _visit(options)) is not None:
+            with closing(bridge):
+                kind, handle, asked = bridge.call(find, bridge.copycat, options)
+                if kind.is_simple(asked):
+                    return bridge.call(do, kind, handle, asked, options)
+    return run_in_session(options, both)
+
+
+def _visit(options: Namespace) -> Bridge | None:
+    """Begin a session without an event loop. None: that is not possible, and `run_in_session` finds out why."""
+    if getattr(options, STALE.name, False) or getattr(options, GUARD.name, None) or options.resources:
+        return None
+    place, own = place_named(named(options)), {"timeout": options.timeout, "serializer": ShownSerializer()}
+    if isinstance(place, Servers):
+        members, way = servers_of(named(options), options.tls)
+        make: Callable[[], Copycat] = partial(CopycatClient, members, **way, **own)
+    elif os.path.exists(f"{place.path}/{LOCK_FILE}"):
+        make = partial(copycat.open, place.path, shared=True, **own)
+    else:
+        return None
+    try:
+        return Bridge(make, may_visit=True, must_visit=True)
+    except CopycatError:
+        return None
+
+
 def short_name(type_name: str) -> str:
     """Return what people call a type: "map"; those of one's own by their whole name."""
     return KINDS[type_name].name.replace(" ", "-") if type_name in KINDS else type_name
@@ -311,13 +362,15 @@ def get(options: Namespace) -> int:
     """Ask, and print what is there."""
     if options.key is not None and options.prefix is not None:
         raise SettingError("give either KEY or --prefix: one entry, or those that begin with it")
-    run_in_session(options, _get)
+    run_on_resource(options, _to_get, _get)
     return 0
 
 
-async def _get(shell: Shell, options: Namespace) -> None:
-    kind, handle = await shell.at(options.path)
-    asked = Asked(path=options.path, key=options.key, prefix=options.prefix)
+async def _to_get(cc: Copycat, options: Namespace) -> Found:
+    return *await resource_at(cc, options.path), Asked(path=options.path, key=options.key, prefix=options.prefix)
+
+
+async def _get(kind: ResourceKind, handle: Resource, asked: Asked, options: Namespace) -> None:
     if not (kind.has_keys or asked.key is asked.prefix is None):
         raise ResourceTypeError(f"{asked.path!r} is a {kind.name}, which has no keys: copycat get {asked.path}")
     async for text, facts in kind.get(handle, asked):
@@ -361,20 +414,23 @@ def put(options: Namespace) -> int:
         if sys.stdin is None:
             raise SettingError("- reads the value from stdin, which is closed")
         options.value = sys.stdin.read()
-    run_in_session(options, _put)
+    run_on_resource(options, _to_put, _put)
     return 0
 
 
-async def _put(shell: Shell, options: Namespace) -> None:
-    path, key, guard = options.path, options.key, await shell.guard(options.guard)
-    if key is not None and await shell.entry_of(path) is None:
-        await shell.create(path, DistributedMap)
-    kind, handle = await shell.at(path)
+async def _to_put(cc: Copycat, options: Namespace) -> Found:
+    path, key, guard = options.path, options.key, await _guard(cc, options.guard)
+    if key is not None and await entry_at(cc, path) is None:
+        await cc.create(path, DistributedMap)
+    kind, handle = await resource_at(cc, path)
     if key is not None and not isinstance(handle, DistributedMap):
         raise ResourceTypeError(f"{path!r} is a {kind.name}, which has no keys: copycat put {path} VALUE")
     value = options.value if options.text else json_or_text(options.value)
-    line, facts = await kind.put(handle, Asked(path=path, key=key, value=value, text=options.value, guard=guard))
-    tell(options, line, facts)
+    return kind, handle, Asked(path=path, key=key, value=value, text=options.value, guard=guard)
+
+
+async def _put(kind: ResourceKind, handle: Resource, asked: Asked, options: Namespace) -> None:
+    tell(options, *await kind.put(handle, asked))
 
 
 # -- remove ------------------------------------------------------------------------------------------------------------
@@ -403,17 +459,20 @@ JSON: key and previous.
 )
 def remove(options: Namespace) -> int:
     """Remove it, and say what it was."""
-    run_in_session(options, _remove)
+    run_on_resource(options, _to_remove, _remove)
     return 0
 
 
 delete = replace(remove, name="delete", summary="")
 
 
-async def _remove(shell: Shell, options: Namespace) -> None:
-    (kind, handle), guard = await shell.at(options.path), await shell.guard(options.guard)
-    text, facts = await kind.delete(handle, Asked(path=options.path, key=options.key, guard=guard))
-    tell(options, text, facts)
+async def _to_remove(cc: Copycat, options: Namespace) -> Found:
+    kind, handle = await resource_at(cc, options.path)
+    return kind, handle, Asked(path=options.path, key=options.key, guard=await _guard(cc, options.guard))
+
+
+async def _remove(kind: ResourceKind, handle: Resource, asked: Asked, options: Namespace) -> None:
+    tell(options, *await kind.delete(handle, asked))
 
 
 # -- watch -------------------------------------------------------------------------------------------------------------
@@ -450,7 +509,7 @@ def watch(options: Namespace) -> int:
 
 
 async def _watch(shell: Shell, options: Namespace) -> None:
-    kind, handle = await shell.at(options.path)
+    kind, handle = await resource_at(shell, options.path)
     asked = Asked(path=options.path, key=options.key, prefix=options.prefix)
     if not (kind.has_keys or asked.key is asked.prefix is None):
         raise ResourceTypeError(f"{asked.path!r} is a {kind.name}, which has no keys")
