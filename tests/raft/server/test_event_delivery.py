@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from copycat.collections import DistributedMap
 from copycat.errors import ProtocolError
 from copycat.io.transport.transport import Connection
 from copycat.raft.client.options import ClientState
@@ -36,6 +37,7 @@ from copycat.raft.server.event_delivery import (
     EventDelivery,
     KeepAlives,
 )
+from copycat.raft.server.reads import Reads
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from tests.raft.client.loops import virtual
 from tests.raft.server.caller import call
@@ -611,3 +613,22 @@ def test_frames_of_many_clients_travel_by_size_and_in_bounded_pieces() -> None:
     assert sorted((route, bytes(frame)) for each in many for route, frame in decode_many(each)) == sorted(frames)
     assert max(len(list(decode_many(each))) for each in many) == 7  # the short ones, as one
     assert sum(len(each) > MANY_BYTES_MAX + HEADER_MANY.size for each in many) == 1  # the one that is larger
+
+
+def test_keep_alives_of_others_do_not_hold_up_a_read_of_a_lone_member(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With some dozens of idle workers, one waits at any moment."""
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        reader = await cluster.client("reader", session_timeout=60)
+        values = await reader.create("values", DistributedMap[str, int])
+        await values.put("a", 1)
+        await cluster.client("idle", session_timeout=10)
+        keep_alives = cluster.nodes["a"].server.driver.requests._keep_alives
+        await cluster.until(lambda: keep_alives.waiting, 20, "a keep-alive that waits")
+
+        with monkeypatch.context() as patch:
+            patch.delattr(Reads, "confirm_first")  # by a turn of the core
+            assert await values.get("a") == 1
+        assert keep_alives.waiting
+
+    simulate(scenario, members=1)
