@@ -34,6 +34,8 @@ WINDOWS: Final = "limits/windows"
 Hit = tuple[float, int]
 """When, and how many at once."""
 
+Hits = DistributedMap[str, int]
+
 
 class _FullError(Exception):
     """One hit more would be too many."""
@@ -66,9 +68,9 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
         return CopycatError
 
     @property
-    def _hits(self) -> DistributedMap[str, int]:
+    def _hits(self) -> Hits:
         """The map of hits by key; and under another key, at which millisecond that ends."""
-        return self._place.handle(HITS, DistributedMap[str, int])
+        return self._place.handle(HITS, Hits)
 
     @property
     def _windows(self) -> DistributedMap[str, list[Hit]]:

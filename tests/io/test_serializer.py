@@ -679,6 +679,7 @@ VALUE_TYPES: tuple[Any, ...] = (
     *(Any, object, V, str, int, float, bool, bytes, list, tuple, set, dict, Decimal, UUID, date, datetime, timedelta),
     *(list[int], set[str], tuple[int, str], dict[str, int], int | str, date | datetime, Literal[1, "a"], "str"),
     *(Annotated[int, msgspec.Meta(ge=0)], Colour, User, Token, Point, Account, Temperature, Dog | Cat),
+    *(int | bytes, str | bytes, int | float, float | None, bool | str, int | bool, str | None),
     list[Dog | Point],
 )
 
@@ -717,7 +718,7 @@ def test_a_value_can_be_written_as_a_type_exactly_when_it_can_be_read_as_it(kind
     read = [is_taken(partial(serializer.decode_value, encode(each), kind), DecodeError) for each in values]
 
     assert written == read
-    assert any(read) or kind in (date | datetime, "str", list[Dog | Point])  # which cannot be read as
+    assert any(read) or kind in (date | datetime, str | bytes, "str", list[Dog | Point])  # which cannot be read as
 
 
 def test_encoders_and_decoders_are_made_once_for_a_type() -> None:

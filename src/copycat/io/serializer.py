@@ -275,7 +275,7 @@ class Serializer:
         """`encode_value`, for values that are to be read as `type`, by any process.
 
         What it returns also raises SerializationError for a value that `decode_value(data, type)` would refuse. To know
-        it decodes, unless the value is of a built-in type and that is `type`.
+        it decodes, unless the value is of a built-in type that `type` names.
         """
         return self._value_encoder(type, "")
 
@@ -284,10 +284,12 @@ class Serializer:
         decode = self.decode_value
         if type is Any:
             return encode
-        same = type if any(type is each for each in _SAME) else None
+        same = _flat_kinds(type) or tuple(each for each in _SAME if type is each)
 
         def encode_checked(value: Any) -> bytes:
-            if value.__class__ is bytes is same and len(value) + HEAD_BYTES_MAX <= self.max_size:  # many are
+            kind = value.__class__
+            is_plain = kind is bytes or (kind is str and value.isascii())
+            if is_plain and kind in same and len(value) + HEAD_BYTES_MAX <= self.max_size:  # many are
                 return encode_plain(value)
             try:
                 data = encode(value)
@@ -295,7 +297,7 @@ class Serializer:
                 if (by_type := self.encode_by_type(value, type)) is None:
                     raise
                 return by_type
-            if value.__class__ is same:
+            if kind in same:
                 return data
             try:
                 decode(data, type)
@@ -367,12 +369,7 @@ class Serializer:
         """`decode_value`, for values that are to be read as `type`: quicker where that is text, bytes or a number, or
         several of these."""
         decode = self.decode_value
-        kinds = get_args(type) if get_origin(type) in (Union, UnionType) else (type,)
-        if (
-            not all(any(kind is each for each in FLAT) for kind in kinds)
-            or {str, bytes} <= {*kinds}
-            or type is NoneType
-        ):
+        if not _flat_kinds(type):
             return partial(decode, type=type)
         read = msgspec.msgpack.Decoder(type).decode
 
@@ -531,6 +528,13 @@ def _is_in_steps(value: object) -> TypeGuard[dict[Any, Any] | list[Any]]:
 
 def _members(value: dict[Any, Any] | list[Any]) -> Iterator[Any]:
     return iter(value.items() if isinstance(value, dict) else value)
+
+
+def _flat_kinds(type: Any) -> tuple[Any, ...]:
+    """Return the classes that a type names, if these are text, bytes or numbers that msgspec tells apart."""
+    kinds = get_args(type) if get_origin(type) in (Union, UnionType) else (type,)
+    is_flat = all(any(kind is each for each in FLAT) for kind in kinds)
+    return kinds if is_flat and not {str, bytes} <= {*kinds} and type is not NoneType else ()
 
 
 def _unreadable(why: str, type: Any, where: str) -> SerializationError:
