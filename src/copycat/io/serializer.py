@@ -168,6 +168,9 @@ class Serializer:
         Raises: SerializationError for other types (floats, lists, dicts and None among them), lone surrogates and
         tuples deeper than 16; TooLargeError over 4 KiB.
         """
+        if key.__class__ is str and key.isascii() and len(key) < keys.KEY_SIZE_BYTES_MAX:  # most are
+            text: str = key
+            return b"s" + text.encode()
         return keys.encode_key(key, self._registry)
 
     def decode_key(self, data: bytes, type: Any = Any) -> Any:
