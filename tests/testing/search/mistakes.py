@@ -9,7 +9,6 @@ import logging
 import os
 import subprocess
 import sys
-import time
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
@@ -195,12 +194,17 @@ def _find(name: str, where: list[str], mishaps: int, kinds: str, begin: str, sec
             for plan in starts or [Plan(ground, workload)]:
                 part = explore(plan, max(most - 1, 0), choice, seen=seen if most > 1 else None)
                 schedules += part.schedules
-                spent = round(time.process_time(), 1)
+                spent = _spent()
                 for text, problem in part.findings.values():
                     return Finding(mishaps=most, schedules=schedules, seconds=spent, plan=text, problem=problem)
                 if spent > seconds:
                     return Finding(mishaps=None, schedules=schedules, seconds=spent)
-    return Finding(mishaps=None, schedules=schedules, seconds=round(time.process_time(), 1))
+    return Finding(mishaps=None, schedules=schedules, seconds=_spent())
+
+
+def _spent() -> float:
+    """Seconds of CPU, with those of forks."""
+    return round(sum(os.times()[:4]), 1)
 
 
 def _find_all(grounds: list[str]) -> None:
