@@ -375,15 +375,17 @@ def test_an_interrupted_program_begins_no_more_items_and_finishes_those_under_wa
     mail = cc.create("mail", DistributedQueue[int])
     main = threading.main_thread().ident or 0
     done: list[int] = []
+    has_begun = threading.Event()
 
     def send(job: HeldItem[int]) -> None:
+        has_begun.set()
         while "shutdown" not in [frame.name for frame in traceback.extract_stack(sys._current_frames()[main])]:
             assert not job.wait(0.001)  # the interrupted thread waits for this one then
         done.append(job.item)
 
     for number in range(3):
         mail.put(number)
-    with interrupted():
+    with interrupted(after=has_begun):
         mail.run(send)
 
     assert done == [0]
