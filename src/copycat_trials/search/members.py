@@ -322,7 +322,7 @@ def play(plan: Plan, left: int, seen: dict[int, int] | None) -> PlanOutcome:
 
 
 def borne(plan: Plan, mishaps: Iterable[Mishap]) -> set[Mishap]:
-    """Return those of a plan's branches after which all is well. That takes half as long as playing each."""
+    """Return those of a plan's branches after which all is well. That is quicker than playing each."""
     last = LastMishaps(mishaps)
     is_borne = False
     try:
@@ -352,8 +352,6 @@ def _play(plan: Plan, left: int, seen: dict[int, int] | None, last: LastMishaps)
         await asyncio.sleep(max(steps.ends - cluster.loop.now, 0) + MEETING_SECONDS)
         cluster.heal()
         await _judge(cluster, clients)
-        if not cluster.problems:
-            last.end(is_borne=True)
 
     try:
         simulate(scenario, members=size)
