@@ -18,9 +18,10 @@ import asyncio
 import contextlib
 import enum
 import logging
+import math
 import random
 from collections import deque
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterable
 from dataclasses import InitVar, dataclass, field
 from struct import Struct as struct_Struct
 from typing import Protocol
@@ -65,6 +66,8 @@ class Peers:
     greet(link) and post(event) are called on the loop; `greet` may raise HandshakeError. `post` takes what the core
     should know of a link: that it stands, that it does not, and, a few times a second, that a large frame is arriving.
     dial_timeout: how long to wait for an answer, in seconds, to a dial or on a link.
+    heartbeat: the longest pause, in seconds, between dials of a member that is down and may come back as an older copy
+        that does not dial this one. It is then greeted before it votes (protocol §2.8).
     """
 
     def __init__(
@@ -77,6 +80,7 @@ class Peers:
         post: Callable[[LinkEvent], None],
         random: random.Random,
         dial_timeout: float,
+        heartbeat: float,
     ) -> None:
         self._transport = transport
         self._identity = identity
@@ -85,6 +89,7 @@ class Peers:
         self._post = post
         self._random = random
         self._dial_timeout = dial_timeout
+        self._heartbeat = heartbeat
         self._tasks = TaskOwner(f"{identity.member.id}-peers")
         self._links: dict[str, Connection] = {}
         self._calls: dict[str, Connection] = {}  # the latest connection that each member has opened
@@ -109,6 +114,13 @@ class Peers:
         for name in [name for name in self._dialled if name not in names]:
             self._dialled.pop(name).cancel()
             self.failures.pop(name, None)
+
+    def redial(self, names: Iterable[str]) -> None:
+        """These have started: dial those without a link now, also if a dial waits for a machine that was off."""
+        for name in names:
+            if name in self._dialled and name not in self._links:
+                self._dialled.pop(name).cancel()
+                self.start()
 
     def _find(self, known: Member) -> Member:
         """The member with its present address; `known` itself, if it is no longer a member."""
@@ -229,7 +241,7 @@ class Peers:
             place = places[missed % len(places)]
             address = place.endpoint
             called.clear()
-            began = loop.time()
+            began, pause_max = loop.time(), math.inf
             try:
                 link = await self._transport.connect(
                     address, encode_hello(self._identity.hello()), self._handler, timeout=self._dial_timeout
@@ -239,6 +251,8 @@ class Peers:
                 self._note_failure(member, place, error.reason)
                 # Refusal is evidence only after a link: before, it may be a firewall or an address that has moved.
                 self._post(Unreachable(member.id, error.refused and stood == address))
+                if error.refused and self._identity.may_be_overlooked:
+                    pause_max = self._heartbeat
             except (CopycatError, OSError) as error:
                 self._note_failure(member, place, reason_of(error, address))
                 self._post(Unreachable(member.id, False))
@@ -252,7 +266,7 @@ class Peers:
             # can be reached, and is redialled at once.
             missed += 1
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout_at(began + backoff.next_delay()):
+                async with asyncio.timeout_at(began + min(backoff.next_delay(), pause_max)):
                     await called.wait()
                     missed = 0  # it has said where it is
 

@@ -88,6 +88,10 @@ class MemberAddresses:
         known = [each[dialled.id] for each in (self._configured, self.recorded) if dialled.id in each]
         return list(dict.fromkeys([dialled, *known]))
 
+    def has_moved(self, member: Member) -> bool:
+        """Whether the log has, or had, another address for this member."""
+        return member != self.recorded.get(member.id) or bool(self._former.get(member.id))
+
     def _to_dial(self, recorded: Member) -> Member:
         announced, configured = self.announced.get(recorded.id), self._configured.get(recorded.id)
         if announced is not None and announced != recorded:
@@ -154,6 +158,12 @@ class Identity(Struct, kw_only=True):
     @property
     def voters(self) -> list[Member]:
         return [member for member in self.members if member.id not in self.passive]
+
+    @property
+    def may_be_overlooked(self) -> bool:
+        """Whether an older copy of another member may not dial this one, as members have changed or this one moved."""
+        is_as_formed = self.cluster_id == cluster_id_of(self.incarnations) and not self.addresses.has_moved(self.member)
+        return self.is_formed and not is_as_formed
 
     def configure(self, configuration: Configuration) -> None:
         """Take over the cluster's own list of members."""
@@ -248,6 +258,11 @@ class Identity(Struct, kw_only=True):
             )
         self.addresses.announce(hello.member_id, hello.places.get(hello.member_id))
         return False
+
+    def started_since(self, hello: Hello) -> list[str]:
+        """List the third members that have started again, as the sender knows and this one does not."""
+        known = self.starts.keys() - {hello.member_id}
+        return [name for name, start in hello.lives.items() if name in known and start.supersedes(self.starts[name])]
 
     def note_starts(self, hello: Hello) -> bool:
         """Take over later starts of members, which another one knows. Returns whether there are any."""

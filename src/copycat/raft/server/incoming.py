@@ -222,6 +222,8 @@ class IncomingFrames:
         if server.driver is not None:
             check_belongs(server.driver.raft, hello)
         self._members.check_only_one(hello, identity.starts.get(hello.member_id), self._now_ms())
+        if identity.may_be_overlooked:
+            server.links.peers.redial(identity.started_since(hello))
         if identity.note_starts(hello):
             server.links.own_membership.save_starts()
             self._members.hang_up_on_earlier(identity.starts)
@@ -234,8 +236,13 @@ class IncomingFrames:
         server.health.clocks.heard(hello.member_id, hello.wall_ms)
 
     def hear_from(self, hello: Hello, connection: Connection) -> None:
-        """From now on take frames on this connection as those of the member that said this hello."""
+        """From now on take frames on this connection as those of the member that said this hello.
+
+        If it overlooks a member that is connected here, that one is told of it, and dials it before it votes.
+        """
         connection.on_close.append(self._member_left)
+        if self._server.identity.is_formed and any(overlooks(hello, each) for each in self._members.standing.values()):
+            self.tell_members()
         self._said(hello, connection)
 
     def _said(self, hello: Hello, connection: Connection) -> None:
@@ -404,6 +411,12 @@ TO_REQUESTS: dict[int, Callable[[ClientRequests, str, bytes], None]] = {
 def principal_of(connection: Connection) -> Principal | None:
     """Return who is at the other end, by its certificate. A transport need not tell."""
     return getattr(connection, "principal", None)
+
+
+def overlooks(hello: Hello, other: Hello) -> bool:
+    """Whether the sender of `hello` does not know of the sender of `other`, or not where it is."""
+    address = other.places.get(other.member_id)
+    return bool(hello.places and address) and hello.places.get(other.member_id) != address
 
 
 def why_outdated(identity: Identity, raft: Raft, hello: Hello) -> str | None:
