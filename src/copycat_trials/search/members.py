@@ -54,6 +54,7 @@ SESSION_SECONDS = 10.0
 SIDE_SECONDS = 2.0
 WORK_SECONDS = 60.0
 CALM_SECONDS = 30.0
+HASTE_SECONDS = 0.005
 MEETING_SECONDS = 2.0
 """For members that start last: by then they have met the others, or lead a cluster of their own."""
 
@@ -206,6 +207,18 @@ class MemberSteps(Trace):
         """Start an older copy when all others are there, as docs/topics/durability.md says."""
         self.cluster.heal()
         self.cluster.start(*(name for name, node in self.cluster.nodes.items() if node.may_start))
+        loop = self.cluster.loop
+        loop.call_at_true(loop.now + self.cluster.config.lease_ms / 1000 + HASTE_SECONDS, self._hasten)
+
+    def _hasten(self) -> None:
+        """The copy may vote from now on. Leave it not to their timers whether members that lack entries ask first."""
+        nodes = self.cluster.nodes.values()
+        drivers = [(node.host, node.server.driver) for node in nodes if node.server and node.server.driver]
+        ends = [(driver.raft.log.last_term, driver.raft.log.last_index) for _, driver in drivers]
+        for (host, driver), end in zip(drivers, ends, strict=True):
+            if driver.raft.leader is None and end < max(ends):
+                driver.raft.role.deadline_ms = driver.now_ms()
+                self.cluster.loop.call_at_true(self.cluster.loop.now, driver.wake, on=host)
 
 
 def rot_last_record(cluster: SimulatedCluster, name: str) -> None:

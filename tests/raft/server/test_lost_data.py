@@ -4,14 +4,14 @@ Source: protocol §2.3, §2.8; docs/topics/durability.md.
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 import pytest
 from msgspec.structs import replace
 
 from copycat.collections import DistributedMap
 from copycat.errors import CopycatError, ForeignDirectoryError
-from copycat.raft.protocol.members import Change
+from copycat.raft.protocol.members import Change, Member
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from tests.seeds import seeds
 
@@ -67,29 +67,46 @@ def test_no_acknowledged_write_is_lost_with_what_one_member_has_lost(
     assert simulate(scenario, seed=seed) == 2
 
 
-async def replace_member(cluster: SimulatedCluster, name: str, reached: Callable[[str], None]) -> None:
-    """Let d take the place of this member. `reached` is told of each stage just before it."""
-    reached("its joining")
+async def replace_by_d(cluster: SimulatedCluster, name: str, reach: Callable[[str], object]) -> str:
+    """Let d take the place of this member. `reach` is told of each stage just before it."""
+    reach("its joining")
     cluster.join("d", vote=False)
     await cluster.until(lambda: "d" in [each.id for each in cluster.membership.members], 10, "d as a member")
     await asyncio.sleep(1)
-    reached("its vote")
+    reach("its vote")
     cluster.membership.ask(Change.PROMOTE, "d")
     await cluster.until(lambda: "d" in [each.id for each in cluster.membership.voters], 10, "the vote of d")
     cluster.membership.ask(Change.REMOVE, name)
     await cluster.until(lambda: cluster.membership.has_left(name), 10, f"the removal of {name}")
-    await asyncio.sleep(2)
-    reached("only a write")
+    return "d"
+
+
+async def move_to_another_port(cluster: SimulatedCluster, name: str, reach: Callable[[str], object]) -> str:
+    """Start this member elsewhere. The arguments of the others stay as they are."""
+    reach("its move")
+    node, first = cluster.nodes[name], cluster.members
+    cluster.crash(name)
+    node.member = Member(name, node.member.host, node.member.port + 1)
+    cluster.members = [each.member for each in cluster.nodes.values()]
+    cluster.start(name)
+    cluster.members = first
+    return name
 
 
 @pytest.mark.parametrize("seed", seeds(4, quick=1))
 @pytest.mark.parametrize("machine", ["refuses", "is off for a moment", "is off for long"])
-@pytest.mark.parametrize("missed", ["its joining", "its vote", "only a write"])
-def test_a_copy_that_does_not_know_the_only_witness_is_greeted_by_it_before_it_may_vote(
-    missed: str, machine: str, seed: int
+@pytest.mark.parametrize(
+    ("change", "missed"),
+    [
+        *[(replace_by_d, missed) for missed in ("its joining", "its vote", "only a write")],
+        *[(move_to_another_port, missed) for missed in ("its move", "only a write")],
+    ],
+)
+def test_a_copy_that_does_not_dial_the_only_witness_is_greeted_by_it_before_it_may_vote(
+    change: Callable[..., Awaitable[str]], missed: str, machine: str, seed: int
 ) -> None:
-    """The witness d has joined since the copy was made, so the copy does not dial it. It would elect the member that
-    was cut off, whatever that knows of d. A dial to a machine that is off waits long: that member then tells d."""
+    """The witness has joined or moved since the copy was made. The copy would elect the member that was cut off,
+    whatever that has missed. A dial to a machine that is off waits long, so there that member tells the witness."""
 
     async def scenario(cluster: SimulatedCluster) -> int | None:
         leader = await cluster.elected()
@@ -98,17 +115,25 @@ def test_a_copy_that_does_not_know_the_only_witness_is_greeted_by_it_before_it_m
         await values.put("x", 1)
         await cluster.level()
         files = cluster.nodes[loser].copy()
-        others = [leader, loser, "d", "writer"]
-        await replace_member(cluster, leader, lambda stage: stage == missed and cluster.partition([absent], others))
+
+        def reach(stage: str) -> None:
+            if stage == missed:
+                cluster.partition([absent], [leader, loser, "d", "writer"], refusing=machine == "refuses")
+
+        witness = await change(cluster, leader, reach)
+        await asyncio.sleep(3)
+        reach("only a write")
         await values.put("x", 2)
         await asyncio.sleep(NOTED_SECONDS)
         cluster.crash(loser, power=machine != "refuses")
         cluster.put_back(loser, files)
         await asyncio.sleep(60 if machine == "is off for long" else 5)  # by then the others have closed its connections
         cluster.heal()
-        cluster.slow_disk("d", 1.0)  # so that it is not elected first
-        if machine != "refuses":
-            await cluster.until(lambda: cluster.nodes["d"].server.links.peers.is_up(absent), 10, "the link")
+        cluster.slow_disk(witness, 1.0)  # so that it is not elected first
+        if machine == "refuses":
+            cluster.partition([absent], [witness])
+        else:
+            await cluster.until(lambda: cluster.nodes[witness].server.links.peers.is_up(absent), 10, "the link")
         cluster.start(loser)
         copy = cluster.nodes[loser].server
         await cluster.until(lambda: copy.driver, 10, "its start")

@@ -103,6 +103,20 @@ DIRECTORIES = (
     ),
     HASTE,
     _new(
+        "A member that has joined dials an older copy too late",
+        "server.connections",
+        "if error.refused and self._identity.may_be_overlooked:",
+        "if missed < 0:",
+        "the copy and a member that has missed the change elect a leader by their outdated list",
+    ),
+    _new(
+        "A member is not told of an older copy that does not dial it",
+        "server.incoming",
+        "if identity.may_be_overlooked:",
+        "if not hello.member_id:",
+        "its dial still waits for a machine that was off when the copy votes",
+    ),
+    _new(
         "Half of the voters suffice while it is not certain who votes",
         "core.leader",
         "is_certain = len({each.active for each in raft.memberships.possible(raft.commit_index)}) == 1",

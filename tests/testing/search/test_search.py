@@ -92,11 +92,18 @@ def test_a_mistake_that_needs_two_mishaps_is_found() -> None:
 
 
 @pytest.mark.slow
-def test_a_mistake_about_older_copies_is_found_by_two_mishaps() -> None:
+@pytest.mark.parametrize(
+    ("name", "file"),
+    [
+        ("A member may forget entries", "older_copy_while_another_is_away"),
+        ("A member that has joined dials an older copy too late", "copy_does_not_know_the_member_that_has_joined"),
+    ],
+)
+def test_a_mistake_about_older_copies_is_found_by_two_mishaps(name: str, file: str) -> None:
     """Members that do not notice it lose a write; the plan is kept because of that."""
-    plan = (Path(__file__).parent / "plans" / "older_copy_while_another_is_away.txt").read_text(encoding="utf-8")
+    plan = (Path(__file__).parent / "plans" / f"{file}.txt").read_text(encoding="utf-8")
 
-    assert find(by_name("A member may forget entries"), "members", mishaps=0, plan=plan).mishaps == 2
+    assert find(by_name(name), "members", mishaps=0, plan=plan).mishaps == 2
 
 
 # -- two mishaps -------------------------------------------------------------------------------------------------------
