@@ -147,6 +147,19 @@ def test_a_copy_that_does_not_dial_the_only_witness_is_greeted_by_it_before_it_m
     assert simulate(scenario, seed=seed) == 2
 
 
+def test_a_member_that_closes_dials_no_more_when_it_hears_of_a_start() -> None:
+    """Its links close before its listeners, so a hello may still come."""
+
+    async def scenario(cluster: SimulatedCluster) -> list[str]:
+        peers = cluster.nodes["a"].server.links.peers
+        await cluster.nodes["a"].host.start(peers.close(), name="a-close")
+        peers.redial(["b"])
+        await asyncio.sleep(1)
+        return peers.up
+
+    assert simulate(scenario) == []
+
+
 @pytest.mark.parametrize("seed", seeds(6, quick=2))
 @pytest.mark.parametrize("spared", ["leader", "follower"])
 def test_of_a_majority_that_was_put_back_while_all_were_down_no_write_is_lost_without_a_word(

@@ -118,7 +118,7 @@ class Peers:
     def redial(self, names: Iterable[str]) -> None:
         """These have started: dial those without a link now, also if a dial waits for a machine that was off."""
         for name in names:
-            if name in self._dialled and name not in self._links:
+            if name in self._dialled and name not in self._links and not self._tasks.is_closed:
                 self._dialled.pop(name).cancel()
                 self.start()
 

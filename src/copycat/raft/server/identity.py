@@ -261,7 +261,7 @@ class Identity(Struct, kw_only=True):
 
     def started_since(self, hello: Hello) -> list[str]:
         """List the third members that have started again, as the sender knows and this one does not."""
-        known = self.starts.keys() - {hello.member_id}
+        known = self.starts.keys() - {hello.member_id, self.member.id}
         return [name for name, start in hello.lives.items() if name in known and start.supersedes(self.starts[name])]
 
     def note_starts(self, hello: Hello) -> bool:
