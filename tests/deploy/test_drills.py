@@ -87,6 +87,7 @@ async def look_alone(cluster: SimulatedCluster, words: list[str]) -> int | None:
 @drill
 async def no_leader(cluster: SimulatedCluster, runbook: Runbook) -> None:
     await write(cluster, 3)
+    await cluster.level()  # else a may not know that the last write is committed
     cluster.crash("b", "c")
     problem = await begun(cluster, "no_leader")
     assert re.search(r"not b: .*; c: ", problem.text)

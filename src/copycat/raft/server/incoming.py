@@ -241,7 +241,7 @@ class IncomingFrames:
         If it overlooks a member that is connected here, that one is told of it, and dials it before it votes.
         """
         connection.on_close.append(self._member_left)
-        if self._server.identity.is_formed and any(overlooks(hello, each) for each in self._members.standing.values()):
+        if any(overlooks(hello, each) for each in self._members.standing.values()):
             self.tell_members()
         self._said(hello, connection)
 
@@ -414,9 +414,9 @@ def principal_of(connection: Connection) -> Principal | None:
 
 
 def overlooks(hello: Hello, other: Hello) -> bool:
-    """Whether the sender of `hello` does not know of the sender of `other`, or not where it is."""
+    """Whether the sender of `hello` has a cluster, and does not know of the sender of `other`, or not where it is."""
     address = other.places.get(other.member_id)
-    return bool(hello.places and address) and hello.places.get(other.member_id) != address
+    return bool(hello.cluster_id and hello.places and address) and hello.places.get(other.member_id) != address
 
 
 def why_outdated(identity: Identity, raft: Raft, hello: Hello) -> str | None:
