@@ -55,6 +55,7 @@ SIDE_SECONDS = 2.0
 WORK_SECONDS = 60.0
 CALM_SECONDS = 30.0
 HASTE_SECONDS = 0.005
+"""After the promise with which an older copy starts."""
 MEETING_SECONDS = 2.0
 """For members that start last: by then they have met the others, or lead a cluster of their own."""
 
@@ -211,7 +212,7 @@ class MemberSteps(Trace):
         loop.call_at_true(loop.now + self.cluster.config.lease_ms / 1000 + HASTE_SECONDS, self._hasten)
 
     def _hasten(self) -> None:
-        """The copy may vote from now on. Leave it not to their timers whether members that lack entries ask first."""
+        """The copy may vote from now on: let members that lack entries campaign at once, whatever their timers say."""
         nodes = self.cluster.nodes.values()
         drivers = [(node.host, node.server.driver) for node in nodes if node.server and node.server.driver]
         ends = [(driver.raft.log.last_term, driver.raft.log.last_index) for _, driver in drivers]
