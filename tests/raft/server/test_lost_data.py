@@ -68,7 +68,7 @@ def test_no_acknowledged_write_is_lost_with_what_one_member_has_lost(
 
 
 async def replace_by_d(cluster: SimulatedCluster, name: str, reach: Callable[[str], object]) -> str:
-    """Let d take the place of this member. `reach` is told of each stage just before it."""
+    """Replace this member by d. Calls `reach` with the name of each stage before it begins."""
     reach("its joining")
     cluster.join("d", vote=False)
     await cluster.until(lambda: "d" in [each.id for each in cluster.membership.members], 10, "d as a member")

@@ -238,7 +238,7 @@ class IncomingFrames:
     def hear_from(self, hello: Hello, connection: Connection) -> None:
         """From now on take frames on this connection as those of the member that said this hello.
 
-        If it overlooks a member that is connected here, that one is told of it, and dials it before it votes.
+        The sender may not know a member that is connected here. Then send IDENTITY, which makes that member dial it.
         """
         connection.on_close.append(self._member_left)
         if any(overlooks(hello, each) for each in self._members.standing.values()):
