@@ -2,5 +2,5 @@
 
 from typing import Final
 
-RELEASE: Final = "0.9.0"
+RELEASE: Final = "0.10.0"
 """The latest heading of CHANGELOG.md."""
