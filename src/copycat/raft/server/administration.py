@@ -122,7 +122,8 @@ class Administration:
             return
         access, hosts = self._state.executor.access, self._state.executor.machines.hosts
         if asked.act == Act.QUOTAS and not access.is_revoked(origin.caller):
-            self._confirm(origin, partial(self._tell_usage, admission, origin, request))
+            tell_usage = partial(self._tell_usage, admission, origin, request)
+            self._confirm(origin, partial(admission.when_counted, tell_usage))
             return
         if access.administers(origin.caller):  # others are refused by the log, which keeps that they tried
             paths = (host.path for host in hosts.values())

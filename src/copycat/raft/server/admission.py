@@ -58,7 +58,7 @@ from copycat.raft.server.connections import ClientConnection, Origin
 from copycat.raft.server.disk import DiskSpace
 from copycat.raft.server.memory import MemoryWatch
 from copycat.raft.server.options import ServerLimits
-from copycat.raft.server.quotas import HELD_BACK_MS, Beyond, Quotas
+from copycat.raft.server.quotas import HELD_BACK_MS, Beyond, Deferred, Quotas
 from copycat.raft.server.reads import Confirm
 
 WARNING_PARTS = 10
@@ -139,6 +139,8 @@ class SessionContacts:
         return expired
 
 
+COUNTING = "the leader is counting how much of a quota is used"
+
 _BLOB_AT = HEADER_BATCH.size
 _RESULTS = int(Tag.RESULTS)
 _ARRAY_OF_ONE = b"\x91"  # what nearly every batch of one command begins with
@@ -176,6 +178,9 @@ class Admission:
         self._beyond: dict[int, Beyond] = {}  # sessions whose latest batch was beyond a quota, and why
         self._held_back: list[tuple[Origin, ServerSession, int, str]] = []  # refusals that wait for `tell_refusals` ...
         self._held_until = 0  # ... and until when, in ms
+        # By session: the ticket of a batch that waits for a quota count, and the frames from that batch on.
+        self._deferred: dict[int, tuple[int, list[tuple[Origin, bytes]]]] = {}
+        self._deferred_bytes = 0
         self._has_owners = executor.access.is_used  # whether the log is to say whose sessions are
         self._are_owners_named = self._has_owners  # also of those that began before
         self._sessions = executor.sessions
@@ -204,8 +209,8 @@ class Admission:
         """Accept commands of a session if they follow those that were accepted before."""
         self.batches(origin, [frame])
 
-    def batches(self, origin: Origin, frames: list[bytes]) -> None:
-        """The same of many sessions, whose frames came together."""
+    def batches(self, origin: Origin, frames: list[bytes], ticket: int = 0) -> None:
+        """The same of many sessions, whose frames came together. `ticket` is given for one batch that was deferred."""
         now, problem = self._now_ms(), self._space.problem or self._memory.problem
         find, find_origin = self._sessions.get, self._origins.get
         quotas = self._limiting
@@ -217,6 +222,9 @@ class Admission:
                 continue
             if find_origin(session_id) != origin:
                 continue  # the session lives on another connection, where its client sends everything again
+            if self._deferred and session_id in self._deferred:
+                self._defer(origin, session_id, first, frame, 0)
+                continue
             expected = self._appended.get(session_id, session.sequence) + 1
             if problem is not None and first >= expected and not (first == expected and self._helps(frame, count)):
                 # Refused by its own number, also after a gap: so the client knows that no copy of it takes effect.
@@ -238,10 +246,15 @@ class Admission:
                 else:  # the client gives it up, and must know that no copy of it takes effect
                     self._confirm(origin, reject)
                 continue
-            if quotas is not None and (beyond := quotas.why_not(self._user_of(session), session, first, count, blob)):
-                self._beyond[session_id] = beyond
-                self._refuse_beyond(origin, session, first, beyond)
-                continue
+            if quotas is not None:
+                verdict = quotas.why_not(self._user_of(session), session, first, count, blob, ticket)
+                if isinstance(verdict, Deferred):
+                    self._defer(origin, session_id, first, frame, verdict.ticket)
+                    continue
+                if verdict is not None:
+                    self._beyond[session_id] = verdict
+                    self._refuse_beyond(origin, session, first, verdict)
+                    continue
             if self._beyond:
                 self._beyond.pop(session_id, None)
             self._appended[session_id] = first + count - 1
@@ -252,6 +265,26 @@ class Admission:
     def _limiting(self) -> Quotas | None:
         """The quotas, if there are any."""
         return self.quotas if self.quotas is not None and self._access.quotas else None
+
+    def _defer(self, origin: Origin, session_id: int, first: int, frame: bytes, ticket: int) -> None:
+        """Keep a batch until a quota count is complete. Later batches of its session wait behind it."""
+        if self._deferred_bytes and self._deferred_bytes + len(frame) > self._limits.max_held_bytes:
+            self._reject(origin, session_id, first, Reason.OVERLOADED, COUNTING)
+            return
+        self._deferred.setdefault(session_id, (ticket, []))[1].append((origin, frame))
+        self._deferred_bytes += len(frame)
+
+    def count_usage(self) -> None:
+        """Continue the quota counts, and decide on the batches that waited for one that is now complete."""
+        if self.quotas is None or not self.quotas.advance():
+            return
+        deferred = self._deferred
+        self._deferred = {}
+        self._deferred_bytes = 0
+        for ticket, frames in deferred.values():
+            for place, (origin, frame) in enumerate(frames):
+                # The count that the first batch waited for does not include the effect of that batch.
+                self.batches(origin, [frame], 0 if place else ticket)
 
     def _refuse_beyond(self, origin: Origin, session: ServerSession, first: int, beyond: Beyond) -> None:
         if beyond.at_once:
@@ -368,6 +401,13 @@ class Admission:
         quotas = self._limiting
         return [] if quotas is None else quotas.usage(self.sessions_by_user())
 
+    def when_counted(self, answer: Callable[[], object]) -> None:
+        """Call `answer`, perhaps at once, when `quota_usage` has a recent figure for every quota."""
+        if self.quotas is None:
+            answer()
+        else:
+            self.quotas.when_counted(answer)
+
     def keep_alive(self, origin: Origin, frame: bytes) -> None:
         """Keep sessions alive, and send their answers down this connection from now on."""
         now = self._now_ms()
@@ -425,6 +465,8 @@ class Admission:
         problem = self._space.problem or self._memory.problem
         if problem is None and session_id in self._beyond:
             problem = self._beyond[session_id].why
+        if problem is None and session_id in self._deferred:
+            problem = COUNTING  # the command may yet be refused
         if problem is None or session is None:
             return None
         return problem if sequence > self._appended.get(session_id, session.sequence) else None

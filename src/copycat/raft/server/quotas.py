@@ -3,9 +3,8 @@
 The quotas are part of the state, so every leader knows them. What is used is counted by each leader for itself, and
 no result is computed from it.
 
-**Entries and bytes of a path** are counted when they may have reached the limit; what was let in since then is added.
-Counting bytes means going over all of a state, as for a snapshot. So a large one is counted a piece at a time, and not
-again before a pause that is as much longer.
+**Entries and bytes of a path** are counted when they may have reached the limit. A batch that only a new count can
+decide is deferred until that count is complete: see `usage.py`.
 
 **Commands a second** are paid from an account that fills up all the time, to the worth of a second at most. While there
 is anything in it, a batch may leave a debt of as much: a few large batches cost the leader less than many small ones.
@@ -19,24 +18,16 @@ ones are held back for a moment, and the client with them.
 Source: protocol §5.13.
 """
 
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+import itertools
+from collections.abc import Callable, Iterable, Mapping
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
-from copycat.errors import SnapshotError
 from copycat.raft.machine.executor import LogExecutor
 from copycat.raft.machine.sessions import ServerSession
-from copycat.raft.machine.tables import Steps
 from copycat.raft.protocol.rights import OF_PATH, OF_USER, Quota, team_of
 from copycat.raft.protocol.rights import quotas_in_words as in_words
-
-PIECE_BYTES: Final = 1 << 20
-"""Of a state that are counted at once: a few milliseconds."""
-
-BYTES_A_MS: Final = 5_000
-RESOURCES_A_MS: Final = 50
-"""The pause after counting: so it takes a few hundredths of the time at most."""
+from copycat.raft.server.usage import Fit, Meter, PathUsage, Scanner
 
 TOLD_MS: Final = 10_000
 """So long a refusal is a problem."""
@@ -50,84 +41,6 @@ HELD_BACK_MS: Final = 250
 PATHS_MAX: Final = 10_000  # remembered, whatever they belong to
 
 REMOVING_WORKS: Final = "removing still works"
-
-
-class Holdings:
-    """The entries and bytes at one path, as far as they are known. look: has the state looked at in steps."""
-
-    def __init__(self, path: str, executor: LogExecutor, look: Callable[[Steps[None]], None]) -> None:
-        self.entries = self.size_bytes = 0
-        self._empty: set[str] = set()  # paths of resources without entries, each of which counts as one
-        self._path = path
-        self._executor = executor
-        self._look = look
-        self._under_way: deque[tuple[int, int, int, int]] = deque()  # session, last sequence, commands, bytes
-        self._entries_at = self._bytes_at = 0  # when they may be counted again, in ms
-        self._is_counting = False
-        self._left: Iterator[bytes] | None = None  # of a state that was looked at, and is not counted yet
-        self._counted = self._since = 0  # bytes of that, and of what was let in meanwhile
-
-    def let_in(self, session: int, last: int, count: int, size: int) -> None:
-        """Commands are on their way into the state."""
-        self._forget_applied()
-        self._under_way.append((session, last, count, size))
-        self.entries += count
-        self.size_bytes += size
-        self._since += size
-
-    def _forget_applied(self) -> None:
-        waiting, find = self._under_way, self._executor.sessions.get
-        while waiting and ((session := find(waiting[0][0])) is None or session.sequence >= waiting[0][1]):
-            waiting.popleft()
-
-    def with_entries(self, count: int, paths: set[str]) -> int:
-        """Return how many entries there will be when commands at these paths have added so many."""
-        return self.entries + count - len(self._empty & paths)
-
-    def count_entries(self, now_ms: int) -> None:
-        """See how many entries there are, if it is time."""
-        if now_ms < self._entries_at:
-            return
-        self._forget_applied()
-        counts = {host.path: host.count() for host in self._executor.machines.hosts_below(self._path)}
-        self._empty = {path for path, count in counts.items() if not count}
-        on_their_way = sum(count for _, _, count, _ in self._under_way)
-        self.entries = sum(counts.values()) + len(self._empty) + on_their_way
-        self._entries_at = now_ms + len(counts) // RESOURCES_A_MS
-
-    def count_bytes(self, now_ms: int) -> None:
-        """See how large the state is, if it is time: at once, or later if it is large."""
-        if not self._is_counting and now_ms >= self._bytes_at:
-            self._is_counting = True
-            self._look(self._begin(now_ms))
-
-    def _begin(self, now_ms: int) -> Steps[None]:
-        self._forget_applied()
-        self._counted, self._since = 0, sum(size for *_, size in self._under_way)
-        parts = list[Iterator[bytes]]()
-        for host in self._executor.machines.hosts_below(self._path):
-            try:
-                parts.append((yield from host.look()))
-            except SnapshotError:
-                continue  # others say that this one cannot be stored
-            yield None
-        self._left = chain.from_iterable(parts)
-        self.go_on(now_ms)
-
-    def go_on(self, now_ms: int) -> None:
-        """Count the next piece."""
-        if self._left is None:
-            return
-        until = self._counted + PIECE_BYTES
-        try:
-            for part in self._left:
-                self._counted += len(part)
-                if self._counted >= until:
-                    return
-        except SnapshotError:
-            pass
-        self.size_bytes, self._left, self._is_counting = self._counted + self._since, None, False
-        self._bytes_at = now_ms + self._counted // BYTES_A_MS
 
 
 class Account:
@@ -172,34 +85,52 @@ class Beyond(NamedTuple):
     at_once: bool
 
 
+class Deferred(NamedTuple):
+    """The verdict on a batch that must wait for a count. The batch is presented again with the same `ticket`."""
+
+    ticket: int
+
+
 class TeamQuota:
     """One quota, and how much of it is used."""
 
-    def __init__(self, name: str, quota: Quota, holdings: Holdings, now_ms: int) -> None:
+    def __init__(self, name: str, quota: Quota, usage: PathUsage, now_ms: int) -> None:
         self.name = name
         self.quota = quota
         self.account = Account(quota.commands, quota.commands, now_ms)
-        self.holdings = holdings
+        self.usage = usage
         self.refusals = 0
         self._prompt = Account(PROMPT_A_SECOND, PROMPT_MAX, now_ms)
         self.refused_at = -TOLD_MS
         self.why = ""
 
-    def why_not(self, count: int, size: int, paths: set[str], now_ms: int) -> str:
-        """Return why these commands, which are for resources at these paths, are beyond the quota; "" when they are
-        not."""
-        quota, held = self.quota, self.holdings
-        if quota.commands and not self.account.has(count, now_ms):
-            return self._beyond(f"{quota.commands:,} commands a second")
-        if quota.entries and held.with_entries(count, paths) > quota.entries:
-            held.count_entries(now_ms)
-            if held.with_entries(count, paths) > quota.entries:
-                return self._beyond(f"{quota.entries:,} entries")
-        if quota.size_bytes and held.size_bytes + size > quota.size_bytes:
-            held.count_bytes(now_ms)
-            if held.size_bytes + size > quota.size_bytes:
-                return self._beyond(f"{quota.size_bytes:,} bytes")
-        return ""
+    @property
+    def meters(self) -> list[Meter]:
+        """The meters that this quota limits or reports. A path reports its entries even without a limit on them."""
+        entries = [self.usage.entries] if self.name.startswith(f"{OF_PATH}/") else []
+        return [*entries, self.usage.size] if self.quota.size_bytes else entries
+
+    def check(self, commands: int, size: int, paths: set[str], ticket: int, now_ms: int) -> tuple[str, list[Meter]]:
+        """Compare a batch with this quota.
+
+        Returns:
+            The limit that the batch exceeds, in words, or ""; and the meters that cannot decide without a new count.
+        """
+        quota = self.quota
+        usage = self.usage
+        if quota.commands and not self.account.has(commands, now_ms):
+            return self._beyond(f"{quota.commands:,} commands a second"), []
+        undecided = []
+        for meter, amount, limit, unit in (
+            (usage.entries, usage.entries_added_by(commands, paths), quota.entries, "entries"),
+            (usage.size, size, quota.size_bytes, "bytes"),
+        ):
+            fit = meter.fit(amount, limit, ticket, now_ms) if limit else Fit.FITS
+            if fit is Fit.EXCEEDS:
+                return self._beyond(f"{limit:,} {unit}"), []
+            if fit is Fit.UNKNOWN:
+                undecided.append(meter)
+        return "", undecided
 
     def _beyond(self, what: str) -> str:
         return f"{in_words(self.name)}: quota of {what}"
@@ -221,25 +152,32 @@ class TeamQuota:
 class Quotas:
     """All quotas of a cluster, for one leadership.
 
-    frees: whether the commands of a blob, so many, only let the state shrink. look: see `Driver.look`.
+    Attributes:
+        has_work: Whether `advance` has anything to do.
     """
 
-    def __init__(
-        self,
-        executor: LogExecutor,
-        look: Callable[[Steps[None]], None],
-        now_ms: Callable[[], int],
-    ) -> None:
+    def __init__(self, executor: LogExecutor, scanner: Scanner, now_ms: Callable[[], int]) -> None:
+        self.has_work = False
         self._executor = executor
-        self._look = look
+        self._scanner = scanner
         self._now_ms = now_ms
         self._known: dict[str, Quota] = {}
         self._teams: dict[str, TeamQuota] = {}
         self._has_paths = False
         self._above: dict[str, list[str]] = {}  # by path: the names of teams with a quota to which it belongs
+        self._tickets = itertools.count(1)  # orders batches, usage requests and counts
+        self._counting: dict[Meter, None] = {}  # meters with a count that is requested or in progress
+        self._usage_requests: list[tuple[int, Callable[[], object]]] = []
+        self._have_limits_changed = False
 
-    def why_not(self, user: str, session: ServerSession, first: int, count: int, blob: bytes) -> Beyond | None:
-        """Return why this batch of a user's commands is not let in; None when it is: then it counts."""
+    def why_not(
+        self, user: str, session: ServerSession, first: int, count: int, blob: bytes, ticket: int = 0
+    ) -> Beyond | Deferred | None:
+        """Decide on a batch of a user's commands. `ticket` is given for a batch that was deferred.
+
+        Returns:
+            None if the batch is admitted, and from then on counts towards its quotas.
+        """
         known = self._up_to_date()
         paths = self._executor.paths_of(blob, count) if self._has_paths else set[str]()
         names = set(chain.from_iterable(map(self._names_at, paths)))
@@ -248,15 +186,58 @@ class Quotas:
         if not names:
             return None  # as most
         now, size, teams = self._now_ms(), len(blob), [known[name] for name in sorted(names)]
-        for team in teams:
-            if why := team.why_not(count, size, paths, now):
-                if self._executor.frees(blob, count):
-                    break
-                return team.refuse_commands(why, now)
+        ticket = ticket or next(self._tickets)
+        verdicts = [(team, *team.check(count, size, paths, ticket, now)) for team in teams]
+        is_within = not any(why or undecided for _, why, undecided in verdicts)
+        if not is_within and not self._executor.frees(blob, count):
+            return self._refuse_or_defer(verdicts, ticket, now)
+        # Batches are applied in the order of admission, which is not the order of arrival if one was deferred.
+        admitted = next(self._tickets)
+        growth = (count, size) if is_within else (0, 0)
         for team in teams:
             team.account.pay(count, now)
-            team.holdings.let_in(session.id, first + count - 1, count, size)
+            team.usage.admit(admitted, session.id, first + count - 1, *growth)
         return None
+
+    def _refuse_or_defer(
+        self, verdicts: list[tuple[TeamQuota, str, list[Meter]]], ticket: int, now_ms: int
+    ) -> Beyond | Deferred:
+        for team, why, _ in verdicts:
+            if why:
+                return team.refuse_commands(why, now_ms)
+        for _, _, undecided in verdicts:
+            for meter in undecided:
+                meter.defer(ticket)
+                self._request_count(meter, next(self._tickets))  # also of batches that were admitted since
+        return Deferred(ticket)
+
+    def _request_count(self, meter: Meter, ticket: int) -> None:
+        meter.request_count(ticket, self._now_ms())
+        self._counting[meter] = None
+        self.has_work = True
+
+    def advance(self) -> bool:
+        """Start or continue the requested counts. Call it once in each pass of the driver, after entries were applied.
+
+        Returns:
+            Whether the caller must present the deferred batches again, oldest first.
+        """
+        teams = self._up_to_date()
+        now = self._now_ms()
+        finished = [meter for meter in self._counting if meter.advance(next(self._tickets), now)]
+        for meter in finished:
+            del self._counting[meter]
+        has_changed = bool(finished) or self._have_limits_changed
+        self._have_limits_changed = False
+        self.has_work = bool(self._counting)
+        if has_changed:
+            for team in teams.values():
+                team.usage.entries.is_reserved = team.usage.size.is_reserved = False
+            requests = self._usage_requests
+            self._usage_requests = []
+            for ticket, answer in requests:
+                self.when_counted(answer, ticket)
+        return has_changed
 
     def _names_at(self, path: str) -> list[str]:
         found = self._above.get(path)
@@ -280,24 +261,22 @@ class Quotas:
             self._known, before = quotas, self._teams
             self._teams = {name: self._renewed(before.get(name), name, quota, now) for name, quota in quotas.items()}
             self._above.clear()
+            self._have_limits_changed = self.has_work = True
             self._has_paths = any(name.startswith(f"{OF_PATH}/") for name in quotas)
         return self._teams
 
     def _renewed(self, before: TeamQuota | None, name: str, quota: Quota, now_ms: int) -> TeamQuota:
         if before is not None and before.quota == quota:
             return before
-        holdings = Holdings(name.partition("/")[2], self._executor, self._look) if before is None else before.holdings
-        team = TeamQuota(name, quota, holdings, now_ms)
-        if quota.entries:
-            holdings.count_entries(now_ms)
-        if quota.size_bytes:
-            holdings.count_bytes(now_ms)
+        usage = PathUsage(name.partition("/")[2], self._executor, self._scanner) if before is None else before.usage
+        team = TeamQuota(name, quota, usage, now_ms)
+        for meter in team.meters:
+            self._request_count(meter, next(self._tickets))
         return team
 
     def watch(self) -> None:
-        """Go on counting. To be called a few times a second."""
-        for team in self._up_to_date().values():
-            team.holdings.go_on(self._now_ms())
+        """Start counting for new quotas before a client has to wait for it. Call it a few times a second."""
+        self._up_to_date()
 
     @property
     def problem(self) -> str | None:
@@ -306,21 +285,43 @@ class Quotas:
         told = [each.why for each in self._up_to_date().values() if now - each.refused_at < TOLD_MS]
         return f"quota reached: {'; '.join(told)}" if told else None
 
+    def when_counted(self, answer: Callable[[], object], ticket: int = 0) -> None:
+        """Call `answer`, perhaps at once, when `usage` has a recent figure for every quota."""
+        ticket = ticket or next(self._tickets)
+        if self._refresh(ticket):
+            self._usage_requests.append((ticket, answer))
+        else:
+            answer()
+
+    def _refresh(self, ticket: int) -> bool:
+        """Request a count of each meter whose figure is too old to report, and return whether there is any."""
+        now = self._now_ms()
+        meters = [meter for team in self._up_to_date().values() for meter in team.meters]
+        outdated = [meter for meter in meters if meter.needs_count_to_report(ticket, now)]
+        for meter in outdated:
+            self._request_count(meter, ticket)
+        return bool(outdated)
+
     def usage(self, sessions: Mapping[str, int]) -> list[list[Any]]:
-        """Return for each quota: the team, its four numbers, how much of them is used, and how often something was
-        refused since this member leads. sessions: how many each user has."""
+        """Report the latest complete counts, and request new ones for the next call.
+
+        Args:
+            sessions: The number of sessions of each user.
+
+        Returns:
+            For each quota: the team, its four limits, their use, and the number of refusals in this leadership. A path
+            is left out until its first count is complete.
+        """
+        self._refresh(next(self._tickets))
         now, found = self._now_ms(), list[list[Any]]()
-        for name, team in sorted(self._up_to_date().items()):
+        for name, team in sorted(self._teams.items()):
+            if any(meter.counted is None for meter in team.meters):
+                continue
             kind, _, place = name.partition("/")
-            held = team.holdings
-            if kind == OF_PATH:
-                held.count_entries(now)
-            if team.quota.size_bytes:
-                held.count_bytes(now)
             user = f"user/{place}" if place else ""
             used = Quota(
-                held.entries if kind == OF_PATH else 0,
-                held.size_bytes if team.quota.size_bytes else 0,
+                team.usage.entries.counted or 0,
+                (team.usage.size.counted or 0) if team.quota.size_bytes else 0,
                 sessions.get(user, 0) if kind == OF_USER else 0,
                 team.account.latest(now),
             )

@@ -1,0 +1,272 @@
+"""Measures the entries and bytes at a path, for the leader's quota checks.
+
+A count of a large path takes many event-loop iterations, so the leader cannot count for each batch. It keeps the latest
+complete count, and adds every batch that it has admitted since, as if no command overwrote anything. That estimate can
+admit a batch, but never refuses one. Only a complete count refuses a batch, and only if the count includes all batches
+that were admitted before this one arrived. Every other batch waits for a new count.
+
+Tickets put these events in order. The leader draws one from a rising sequence when a batch arrives, when it admits a
+batch, and when a count starts.
+
+Source: protocol §5.13.
+"""
+
+import asyncio
+import enum
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import Final, NamedTuple, Protocol
+
+from copycat.raft.machine.executor import LogExecutor
+from copycat.raft.machine.tables import Steps
+
+PIECE_BYTES: Final = 1 << 20
+"""The number of bytes that one pass of the driver counts, which takes a few milliseconds."""
+
+BYTES_A_MS: Final = 5_000
+RESOURCES_A_MS: Final = 50
+"""A count stays valid for 1 ms for this many bytes or resources, unless a batch is admitted at its path.
+
+Recounting a full path therefore takes a few percent of the leader's time, however often its team is refused.
+"""
+
+COOLDOWN_DIVISOR: Final = 16
+"""Even if a batch waits, a count starts only after this fraction of the previous count's validity has passed."""
+
+REPORT_AGE_MS: Final = 1000
+"""A request for the usage gets a new count unless the latest one stays valid for longer than this."""
+
+
+class Scanner(Protocol):
+    """The part of the driver that scans the state while no entry is applied."""
+
+    @property
+    def is_scanning(self) -> bool:
+        """Whether a scan is in progress."""
+
+    def look(self, steps: Steps[None]) -> None:
+        """Start a scan."""
+
+    def wake(self) -> None:
+        """Run a pass soon."""
+
+
+class Fit(enum.Enum):
+    """The result of comparing a batch with a limit."""
+
+    FITS = enum.auto()
+    EXCEEDS = enum.auto()
+    UNKNOWN = enum.auto()
+
+
+class Tally(NamedTuple):
+    """The result of a scan.
+
+    Attributes:
+        amounts: The numbers to add up. They describe the state at the time of the scan, but are computed on demand.
+        resources: The number of resources that were scanned.
+    """
+
+    amounts: Iterator[int]
+    resources: int
+
+
+class InFlight(NamedTuple):
+    """A batch that was admitted and may not be applied yet."""
+
+    ticket: int
+    session: int
+    last_sequence: int
+    entries: int
+    size: int
+
+
+class Meter:
+    """Tracks either the entries or the bytes at one path.
+
+    Attributes:
+        counted: The result of the latest complete count, or None before the first one.
+        is_reserved: Whether all batches must wait, so that small ones cannot starve a large one that was deferred.
+    """
+
+    def __init__(
+        self,
+        scan: Callable[[], Steps[Tally]],
+        in_flight: Callable[[], list[tuple[int, int]]],
+        scanner: Scanner,
+        *,
+        is_bytes: bool,
+    ) -> None:
+        """Create a meter that has not counted yet.
+
+        Args:
+            scan: Scans the resources at the path.
+            in_flight: Returns the ticket and amount of each admitted batch that is not applied yet, oldest first.
+            scanner: Runs the scan.
+            is_bytes: Whether the amounts are bytes, which take time to compute.
+        """
+        self.counted: int | None = None
+        self.is_reserved = False
+        self._scan = scan
+        self._in_flight = in_flight
+        self._scanner = scanner
+        self._is_bytes = is_bytes
+        self._added = 0  # by the admitted batches that `counted` does not include
+        self._last_admitted = 0  # a ticket
+        self._includes_before = 0  # `counted` includes all batches with a lower ticket
+        self._valid_until_ms = 0
+        self._cooldown_until_ms = 0
+        self._requested: int | None = None  # the next count must include all batches with a lower ticket
+        self._count: _Count | None = None
+
+    def admit(self, ticket: int, amount: int) -> None:
+        """Add an admitted batch to the estimate."""
+        self._last_admitted = ticket
+        self._added += amount
+        if self._count is not None:
+            self._count.added += amount
+
+    def fit(self, amount: int, limit: int, ticket: int, now_ms: int) -> Fit:
+        """Compare the batch that arrived with `ticket`, and would add `amount`, with a limit."""
+        if self.counted is None:
+            return Fit.UNKNOWN
+        if self.counted + self._added + amount <= limit:
+            return Fit.UNKNOWN if self.is_reserved else Fit.FITS
+        if self.counted + amount > limit and self._is_valid_for(ticket, now_ms):
+            return Fit.EXCEEDS
+        return Fit.UNKNOWN
+
+    def _is_valid_for(self, ticket: int, now_ms: int) -> bool:
+        """Whether the latest count may decide on what arrived with `ticket`."""
+        if ticket < self._includes_before:
+            return True
+        # Entries also expire without any batch, so a count of an idle path is trusted only for a while.
+        return self._last_admitted < self._includes_before and now_ms < self._valid_until_ms
+
+    def defer(self, ticket: int) -> None:
+        """Note that a batch waits. If a count has already failed to decide on it, later batches wait behind it."""
+        if ticket < self._includes_before:
+            self.is_reserved = True
+
+    def needs_count_to_report(self, ticket: int, now_ms: int) -> bool:
+        """Whether a request for the usage, which arrived with `ticket`, should wait for a new count."""
+        return not self._is_valid_for(ticket, now_ms) and self._valid_until_ms - now_ms <= REPORT_AGE_MS
+
+    def request_count(self, ticket: int, now_ms: int) -> None:
+        """Request a count that includes all batches before `ticket`, unless one is requested or in progress."""
+        if self._requested is not None or self._count is not None:
+            return
+        self._requested = ticket
+        if now_ms < self._cooldown_until_ms:
+            # The extra millisecond covers the rounding of `now_ms`.
+            delay = (self._cooldown_until_ms - now_ms + 1) / 1000
+            asyncio.get_running_loop().call_later(delay, self._scanner.wake)
+        else:
+            self._scanner.wake()
+
+    def advance(self, ticket: int, now_ms: int) -> bool:
+        """Start or continue the requested count, and return whether it is complete. `ticket` is a new one."""
+        if self._count is None:
+            self._start_if_ready(ticket, now_ms)
+        count = self._count
+        if count is None or count.tally is None:
+            return False
+        piece_end = count.total + PIECE_BYTES
+        for amount in count.tally.amounts:
+            count.total += amount
+            if self._is_bytes and count.total >= piece_end:
+                self._scanner.wake()
+                return False
+        validity_ms = count.tally.resources // RESOURCES_A_MS + (count.total // BYTES_A_MS if self._is_bytes else 0)
+        self.counted = count.total
+        self._added = count.added
+        self._includes_before = count.includes_before
+        self._valid_until_ms = now_ms + validity_ms
+        self._cooldown_until_ms = now_ms + validity_ms // COOLDOWN_DIVISOR
+        self._count = None
+        return True
+
+    def _start_if_ready(self, ticket: int, now_ms: int) -> None:
+        if self._requested is None or now_ms < self._cooldown_until_ms or self._scanner.is_scanning:
+            return
+        in_flight = self._in_flight()
+        includes_before = in_flight[0][0] if in_flight else ticket
+        if includes_before < self._requested:
+            return
+        self._requested = None
+        self._count = _Count(includes_before, added=sum(amount for _, amount in in_flight))
+        self._scanner.look(self._count.run(self._scan()))
+
+
+class _Count:
+    """A count in progress. It scans the state first, and then adds up the amounts while entries are applied again."""
+
+    def __init__(self, includes_before: int, added: int) -> None:
+        self.includes_before = includes_before
+        self.added = added
+        self.tally: Tally | None = None
+        self.total = 0
+
+    def run(self, scan: Steps[Tally]) -> Steps[None]:
+        self.tally = yield from scan
+
+
+class PathUsage:
+    """The meters of one path, and the batches in flight to it."""
+
+    def __init__(self, path: str, executor: LogExecutor, scanner: Scanner) -> None:
+        self._path = path
+        self._executor = executor
+        self._batches: deque[InFlight] = deque()
+        self._empty: set[str] = set()  # paths of resources without entries, each of which counts as one entry
+        self.entries = Meter(
+            self._scan_entries,
+            lambda: [(each.ticket, each.entries) for each in self._in_flight()],
+            scanner,
+            is_bytes=False,
+        )
+        self.size = Meter(
+            self._scan_bytes, lambda: [(each.ticket, each.size) for each in self._in_flight()], scanner, is_bytes=True
+        )
+
+    def admit(self, ticket: int, session: int, last_sequence: int, entries: int, size: int) -> None:
+        """Note an admitted batch, which is expected to add at most this many entries and bytes."""
+        self._in_flight().append(InFlight(ticket, session, last_sequence, entries, size))
+        self.entries.admit(ticket, entries)
+        self.size.admit(ticket, size)
+
+    def entries_added_by(self, commands: int, paths: set[str]) -> int:
+        """Return how many entries these commands may add. The first entry of an empty resource is counted already."""
+        return commands - len(self._empty & paths)
+
+    def _in_flight(self) -> deque[InFlight]:
+        batches = self._batches
+        while batches:
+            session = self._executor.sessions.get(batches[0].session)
+            if session is not None and session.sequence < batches[0].last_sequence:
+                break
+            batches.popleft()
+        return batches
+
+    def _scan_entries(self) -> Steps[Tally]:
+        # One step suffices, because each resource knows its number of entries.
+        counts = {host.path: host.count() for host in self._executor.machines.hosts_below(self._path)}
+        self._empty = {path for path, count in counts.items() if not count}
+        yield from ()
+        return Tally(iter([sum(counts.values()) + len(self._empty)]), len(counts))
+
+    def _scan_bytes(self) -> Steps[Tally]:
+        states = list[Iterator[bytes]]()
+        for host in self._executor.machines.hosts_below(self._path):
+            # A user's `snapshot` may raise anything. Snapshots report that; a count must not halt the leader.
+            with suppress(Exception):
+                states.append((yield from host.look()))
+            yield None
+        return Tally(_sizes(states), len(states))
+
+
+def _sizes(states: list[Iterator[bytes]]) -> Iterator[int]:
+    for parts in states:
+        with suppress(Exception):
+            yield from map(len, parts)
