@@ -137,16 +137,15 @@ async def test_an_id_of_one_of_them_is_free() -> None:
         assert job.item == "again"
 
 
-async def test_a_worker_gets_an_item_behind_very_many_of_them() -> None:
-    replicas, jobs = await some_with_entries_that_end(DistributedQueue, MANY, others=1)
-    replicas.tick()
-    with pytest.raises(LockTimeoutError):
-        await jobs.take(timeout=0).claim()
+async def test_a_worker_gets_an_item_behind_very_many_of_them_with_the_same_effort() -> None:
+    async def taking(count: int) -> int:
+        replicas, jobs = await some_with_entries_that_end(DistributedQueue, count, others=1)
+        lines = effort(lambda: jobs.command(CLAIM, 1, 0, 0, 1, what="take"))
+        assert [each.item for each in await jobs.taken()] == [count]
+        assert replicas.replicas[0].executor.is_late
+        return lines
 
-    claim = jobs.take().claim()
-    replicas.advance(0)
-
-    assert (await claim).item == MANY
+    assert await taking(MANY) < 1.3 * await taking(FEW)
 
 
 @pytest.mark.parametrize(("kind", "after"), [(DistributedAtomicValue, None), (DistributedCounter, 0)])

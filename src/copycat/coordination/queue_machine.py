@@ -9,7 +9,7 @@ Source: protocol §4.3, §6.
 from array import array
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterable, Iterator, Set
-from heapq import heappop, heappush
+from heapq import heappop, heappush, merge
 from itertools import chain, islice
 from typing import Any, Final, NamedTuple
 
@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from copycat.coordination.claim_pool import PoolClaim, PoolMachine
 from copycat.coordination.claim_queue import DELETED, UNKNOWN_AGE
+from copycat.coordination.queue_index import ExpiringItems, in_order
 from copycat.resource import (
     NO_RIGHT,
     Audience,
@@ -72,7 +73,7 @@ SPARE: Final = 64
 """So many items that are gone may be among those that are ready, before these are looked through."""
 
 PASSED_OVER_MAX: Final = 1000
-"""One claim passes over so many items whose time to live is over. It then waits until more of them are removed."""
+"""Before version 5, a claim skips at most this many expired items, and then waits until more of them are removed."""
 
 WHY_MAX: Final = 500
 """Characters of a reason."""
@@ -93,17 +94,18 @@ class QueueItem(Struct, gc=False):
 
 
 class _Ready(list[int], Derived):
-    """A heap of the ids of items that may be taken."""
+    """A heap of the ids of items that may be taken; since version 5, only of those that do not expire."""
 
 
 class _DeadIds(list[int], Derived):
     """The ids of the dead, in order."""
 
 
-class QueueMachine(PoolMachine, name="copycat.queue", version=4, upgrades=1):
+class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
     """The queue on a server. Since version 2 a worker may put an item back for later, and say why. Since version 3
     items may have an id and a time to live. Since version 4 that ends no item which was taken in time; several items
-    can be done at once; programs can look at the items, and listen.
+    can be done at once; programs can look at the items, and listen. Since version 5 a claim finds the next item
+    behind any number of expired ones.
 
     The terms of a claim are a lease in milliseconds, 0 for none, and how many attempts an item has; once it holds one,
     the id of that stands after them.
@@ -120,6 +122,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=4, upgrades=1):
         self._newest = 0  # id of the last one that was put
         self._audience = Audience(may_miss=True)
         self._ready = _Ready()
+        self._expiring = ExpiringItems()
         self._dead_ids = _DeadIds()
 
     def __len__(self) -> int:
@@ -151,6 +154,12 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=4, upgrades=1):
         executor.register_query(LENGTHS, self._lengths, since=4)
         executor.register_query(UNFINISHED, self._unfinished, since=4)
 
+    def upgrade(self, version: int) -> None:
+        if version == 5 and self._marks:
+            # Members may differ in which expired items they have skipped, so the indexes are rebuilt from the items.
+            self._rebuild_indexes()
+            self._serve()
+
     @found_sessions
     def close(self, session: Session) -> None:
         self._audience.leave(session)
@@ -160,6 +169,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=4, upgrades=1):
         self._audience.end(self._executor, DELETED)
         for each in (self._items, self._dead, self._reasons, self._ready):
             self._executor.let_go(each)
+        self._expiring.clear(self._executor)
         self._items = {}  # first: what is given back now does not wait again
         super().delete()
         self._marks.clear(self._executor)
@@ -191,9 +201,16 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=4, upgrades=1):
 
     def restore(self, parts: Iterable[Any]) -> None:
         super().restore(parts)
-        held = {claim.terms[2] for claim in self._held.values()}
-        self._ready += sorted([id_ for id_, item in self._items.items() if not item.due and id_ not in held])
+        self._rebuild_indexes()
         self._dead_ids += sorted(self._dead)
+
+    def _rebuild_indexes(self) -> None:
+        held = {claim.terms[2] for claim in self._held.values()}
+        ready = sorted([id_ for id_, item in self._items.items() if not item.due and id_ not in held])
+        self._ready = _Ready(() if self._marks else ready)
+        if self._marks:
+            for id_ in ready:
+                self._make_ready(id_, self._marks.until(id_))
 
     def restore_section(self, name: str, part: list[Any]) -> None:
         if name in ("items", "dead"):
@@ -260,7 +277,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=4, upgrades=1):
             self._marks.settle(self._executor, key)
             holder = self._marks.holder(key)
             if holder is not None and self._marks.is_over(self._executor, holder):
-                self._remove(holder)
+                self._remove_expired(holder)
 
     def _is_taken(self, key: bytes | None) -> bool:
         """Whether this id keeps an item out. What lies aside does not: it may be tried again in a new one."""
@@ -272,22 +289,26 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=4, upgrades=1):
         holder = None if key is None else self._marks.holder(key)
         if holder is not None:
             self._discard(None, holder)
-        self._add(value, delay_ms)
+        self._add(value, delay_ms, self._executor.time + ttl_ms if ttl_ms else 0)
         self._marks.begin(self._executor, self._newest, key, keep_ms, ttl_ms)
 
     def _expire(self, id_: int) -> None:
         """The time to live of an item that waits is over."""
-        self._remove(id_)
+        self._remove_expired(id_)
         ready, items = self._ready, self._items
         for _ in range(2):  # more than one, so that those that went in another order do not stay
             if ready and ready[0] not in items:
                 heappop(ready)
         if len(ready) > SPARE + 2 * len(items):
             ready[:] = sorted(items.keys() & ready)
-        self._serve()  # a claim may wait because it has passed over very many
+        self._serve()  # before version 5 a claim may wait because it has skipped PASSED_OVER_MAX items
 
     def _forget_id(self, key: bytes) -> None:
         self._marks.forget(key)
+
+    def _remove_expired(self, id_: int) -> None:
+        self._expiring.drop(self._executor, self._marks.until(id_))
+        self._remove(id_)
 
     def _remove(self, id_: int, *, is_done: bool = False) -> None:
         del self._items[id_]
@@ -298,7 +319,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=4, upgrades=1):
         """The time for `QueueItem.since`."""
         return self._executor.time if self._executor.version >= 4 else UNKNOWN_AGE
 
-    def _add(self, value: bytes, delay_ms: int) -> None:
+    def _add(self, value: bytes, delay_ms: int, until: int = 0) -> None:
         # Above the last one even where several are put at one index.
         id_ = self._newest = max(self._executor.index, self._newest + 1)
         if delay_ms:
@@ -306,6 +327,13 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=4, upgrades=1):
             self._items[id_] = QueueItem(value, 0, self._executor.time + delay_ms, self._now())
         else:
             self._items[id_] = QueueItem(value, 0, 0, self._now())
+            self._make_ready(id_, until)
+
+    def _make_ready(self, id_: int, until: int) -> None:
+        """Let claims find an item that expires at log time `until`, or never if that is 0."""
+        if until and self._executor.version >= 5:
+            self._expiring.add(id_, until)
+        else:
             heappush(self._ready, id_)
 
     def _ripen(self, id_: int) -> None:
@@ -314,7 +342,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=4, upgrades=1):
         if item is None:
             return  # cleared
         self._items[id_] = replace(item, due=0)
-        heappush(self._ready, id_)
+        self._make_ready(id_, self._marks.until(id_))
         self._serve()
 
     def _done(self, commit: Commit, token: int) -> bool:
@@ -411,6 +439,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=4, upgrades=1):
         self._marks.keep(self._executor, held | self._dead.keys())
         self._executor.let_go(self._ready)
         self._ready = _Ready()
+        self._expiring.clear(self._executor)
         self._tell_if_empty()
         return size
 
@@ -493,7 +522,8 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=4, upgrades=1):
     def _show_next(self, _commit: Commit, limit: int) -> list[Any]:
         """Those that may be taken, in that order; then those for later, by their places."""
         items, now = self._items, self._executor.time
-        places = chain(_in_order(self._ready), (id_ for id_, item in items.items() if item.due))
+        ready = merge(in_order(self._ready), self._expiring.in_order(now, min(limit, PAGE_ITEMS_MAX)))
+        places = chain(ready, (id_ for id_, item in items.items() if item.due))
         waiting = (id_ for id_ in places if id_ in items and not self._marks.is_over(self._executor, id_))
         return self._show_items(((id_, max(0, items[id_].due - now)) for id_ in waiting), limit)
 
@@ -541,17 +571,20 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=4, upgrades=1):
 
     def _has_enough(self, claim: PoolClaim) -> bool:
         ready, items = self._ready, self._items
+        # Only before version 5 does `_ready` hold expired items. Which of them earlier claims have skipped is not in
+        # snapshots, so a restored member may answer differently. The loop stays because old logs must replay as before.
         passed_over = 0
         while ready and ((is_gone := ready[0] not in items) or self._marks.is_over(self._executor, ready[0])):
             if passed_over == PASSED_OVER_MAX:
                 return False
             passed_over += not is_gone
             heappop(ready)
-        return bool(ready)
+        return bool(ready) or self._expiring.first(self._executor.time) is not None
 
     def _take(self, claim: PoolClaim) -> list[Any]:
         lease_ms, _ = claim.terms
-        id_ = heappop(self._ready)
+        ready, expiring = self._ready, self._expiring.first(self._executor.time)
+        id_ = heappop(ready) if expiring is None or (ready and ready[0] < expiring) else self._expiring.pop()
         claim.terms = (*claim.terms, id_)
         self._marks.rest(self._executor, id_)
         was = self._items[id_]
@@ -591,16 +624,6 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=4, upgrades=1):
             self._executor.schedule(item.due - self._executor.time, self._ripen, id_)
         else:
             heappush(self._ready, id_)
-
-
-def _in_order(heap: list[int]) -> Iterator[int]:
-    """Yield the members of a heap from the least on, and leave it as it is. That takes no longer where it is large."""
-    edge = [(heap[0], 0)] if heap else []
-    while edge:
-        least, place = heappop(edge)
-        yield least
-        for child in range(2 * place + 1, min(2 * place + 3, len(heap))):
-            heappush(edge, (heap[child], child))
 
 
 def _checked_event(event: object) -> int:
@@ -658,6 +681,9 @@ class ItemMarks:
         self._holders = _Holders()
         self._done: dict[bytes, int] = {}  # ids of items that are done, which still count; and their timers
 
+    def __len__(self) -> int:
+        return len(self._marks)
+
     def begin(self, executor: Executor, place: int, key: bytes | None, keep_ms: int, ttl_ms: int) -> None:
         """An item was put."""
         if key is not None:
@@ -669,6 +695,11 @@ class ItemMarks:
     def holder(self, key: bytes) -> int | None:
         """The place of the item that has this id; 0: it is done, and the id still counts; None: no item has it."""
         return 0 if key in self._done else self._holders.get(key)
+
+    def until(self, place: int) -> int:
+        """Return the log time at which a waiting item expires, or 0 if it never does."""
+        mark = self._marks.get(place)
+        return 0 if mark is None else mark.until
 
     def is_over(self, executor: Executor, place: int) -> bool:
         """Whether the item waits though its time to live is over: very many end together, and it has yet to go."""
