@@ -5,6 +5,7 @@ from tests.canaries.collections import COLLECTIONS
 from tests.canaries.consensus import CONSENSUS
 from tests.canaries.duties import DUTIES
 from tests.canaries.forgetting import FORGETTING
+from tests.canaries.incremental import INCREMENTAL
 from tests.canaries.lasting import LASTING
 from tests.canaries.later import LATER
 from tests.canaries.leadership import LEADERSHIP
@@ -33,6 +34,7 @@ CANARIES: tuple[Canary, ...] = (
     *COLLECTIONS,
     *LATER,
     *SHARING,
+    *INCREMENTAL,
 )
 
 

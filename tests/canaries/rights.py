@@ -44,9 +44,9 @@ RIGHTS = (
     ),
     Canary(
         name="What is on its way into the state does not count against a quota",
-        module="copycat.raft.server.quotas",
-        before="on_their_way = sum(count for _, _, count, _ in self._under_way)",
-        after="on_their_way = 0",
+        module="copycat.raft.server.usage",
+        before="self._added += amount",
+        after="",
         danger="a team that calls quickly gets more than its quota",
         judges=("43",),
     ),

@@ -17,7 +17,6 @@ from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from itertools import repeat
-from random import Random
 from typing import Any
 
 from copycat.collections import DistributedMap
@@ -33,6 +32,8 @@ from copycat.testing.simulator.releases import Release
 from copycat.util.lazy_import import paused_collector
 from copycat_trials.faults import DRIFT_MAX, FAULTS
 from copycat_trials.nemesis import Action, Nemesis, at_random
+from copycat_trials.seeds.backups import start_backups
+from copycat_trials.seeds.knobs import knobs_set
 from copycat_trials.seeds.settings import Settings
 from copycat_trials.workload.reads import STALENESS, staleness_seconds
 from copycat_trials.workload.work import JUDGE, Site
@@ -115,10 +116,7 @@ def run_seed(
 
     settings and actions are given instead of drawn, for example from a `script`. options: more of each RaftServer.
     """
-    if settings is None:
-        drawn = Settings.draw(Random(f"{seed}/settings")).with_upgrade(Random(f"{seed}/upgrade"))
-        settings = drawn.with_more_work(seed)
-    report = Report(seed=seed, settings=settings, fault_seconds=seconds)
+    report = Report(seed=seed, settings=settings or Settings.of_seed(seed), fault_seconds=seconds)
 
     async def play(cluster: SimulatedCluster, workload: Workload) -> None:
         nemesis = Nemesis(cluster, FAULTS)
@@ -156,10 +154,13 @@ async def _run(
             _draw_upgrades(cluster, nemesis, settings, seconds)
     else:
         nemesis.follow([action for action in actions if action.at >= settings.forming])
+    backups = start_backups(cluster, settings.backup_interval) if settings.backup_interval else None
     try:
         await cluster.until(lambda: cluster.loop.now >= end, 2 * seconds, "the end of the faults", every=CHECK_SECONDS)
     finally:
         nemesis.stop()
+        if backups is not None:
+            backups.cancel()
     if cluster.hindrances.members:
         await mend(cluster)
         await endure(cluster)
@@ -225,7 +226,8 @@ def simulated(report: Report, play: Play, options: Mapping[str, Any] | None = No
         "quiet_ms": round(1000 * settings.upgrade),
     }
     try:
-        with paused_collector():  # in between it costs a sixth of the time, and a seed needs a few dozen megabytes
+        # The collector would cost a sixth of the time, and a seed needs a few dozen megabytes.
+        with paused_collector(), knobs_set(settings.knobs):
             simulate(
                 scenario,
                 settings.members,
@@ -236,8 +238,12 @@ def simulated(report: Report, play: Play, options: Mapping[str, Any] | None = No
                 configs=settings.configs(),
                 rule=LinkRule(latency=settings.latency, bytes_per_second=settings.bandwidth or None),
                 late=settings.latecomers,
-                storage={"snapshot_log_size": settings.snapshot_log_size},
-                options=options,
+                storage={
+                    "snapshot_log_size": settings.snapshot_log_size,
+                    "snapshot_interval": settings.snapshot_interval,
+                },
+                options={"check_interval": settings.check_interval, **(options or {})},
+                step_seconds=settings.step_seconds,
             )
     except Exception as error:
         if not report.problems:

@@ -27,6 +27,7 @@ from copycat.errors import ConfigurationError, UsageError
 from copycat.testing.simulator.cluster import MEMBERS_MAX, NAMES
 from copycat_trials.faults import FAULTS
 from copycat_trials.nemesis import Action, Value
+from copycat_trials.seeds.knobs import parse_knobs
 from copycat_trials.seeds.run import Report, Settings, run_seed
 from copycat_trials.workload.workload import WORKS
 
@@ -80,7 +81,8 @@ class Script:
             raise ScriptError(f"faults last for some seconds, not for {self.seconds:g}")
         try:
             settings.config()
-        except ConfigurationError as error:
+            parse_knobs(settings.knobs)
+        except (ConfigurationError, ValueError) as error:
             raise ScriptError(str(error)) from error
         _check_hosts(self, [(0, action) for action in self.actions])
         lost = {action.arguments["member"] for action in self.actions if FAULTS[action.fault].loses_disk}

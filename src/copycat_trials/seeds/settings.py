@@ -7,6 +7,7 @@ from random import Random
 from copycat.raft.core.config import RaftConfig
 from copycat.testing.simulator.cluster import NAMES
 from copycat_trials.faults import FAULTS
+from copycat_trials.seeds.knobs import draw_knobs
 from copycat_trials.workload.workload import USUAL_WORKS, WORKS
 
 DUELS = ("refusing-partition", "old-leader")
@@ -68,6 +69,7 @@ CIRCUMSTANCES: dict[str, Callable[["Settings"], bool]] = {
     "users without all rights": lambda settings: "rights" in settings.work,
     "writes that rest on a lock": lambda settings: "guards" in settings.work,
     "transactions": lambda settings: "transactions" in settings.work,
+    "tiny bounds": lambda settings: bool(settings.knobs),
     "commands that take time": lambda settings: "slow-commands" in settings.work,
     "answers that take longer than a heartbeat": lambda settings: 2000 * settings.latency[0] > settings.heartbeat_ms,
     "narrow links that carry much": lambda settings: settings.bandwidth > 0 and "bulk" in settings.work,
@@ -94,6 +96,10 @@ class Settings:
     earlier release and are upgraded, for how long nothing may have changed before levels rise; 0: they are not.
     work: keys of `workload.WORKS`. pace: seconds for each call of a kind. faults: keys of `faults.FAULTS`, one of which
     begins every `fault_pause` on average, and lasts `fault_length` at most. last: those that begin last, in order.
+
+    knobs: lowered bounds, as `name=value` of `knobs.KNOBS`. step_seconds: the longest time that a step of a scan takes.
+    snapshot_interval, check_interval, backup_interval: between two snapshots, state checks and backups; for the last
+    two, 0 is never.
     """
 
     members: int = 3
@@ -117,6 +123,17 @@ class Settings:
     fault_length: float = 4.0
     faults: tuple[str, ...] = ()
     last: tuple[str, ...] = ()
+    knobs: tuple[str, ...] = ()
+    step_seconds: float = 0.0
+    snapshot_interval: float = 3600.0
+    check_interval: float = 0.0
+    backup_interval: float = 0.0
+
+    @classmethod
+    def of_seed(cls, seed: int) -> "Settings":
+        """Draw all settings of a seed."""
+        drawn = cls.draw(Random(f"{seed}/settings")).with_upgrade(Random(f"{seed}/upgrade"))
+        return drawn.with_more_work(seed).with_incremental_work(Random(f"{seed}/incremental"))
 
     @classmethod
     def draw(cls, chooser: Random) -> "Settings":
@@ -263,6 +280,18 @@ class Settings:
         """These, with what this seed has besides."""
         more = [work for work in MORE_WORK if Random(f"{seed}/{work}").random() < MORE_WORK_SHARE]
         return replace(self, work=(*self.work, *more))
+
+    def with_incremental_work(self, rng: Random) -> "Settings":
+        """Return these settings with drawn bounds and intervals, so that incremental jobs overlap."""
+        return replace(
+            self,
+            knobs=draw_knobs(rng),
+            step_seconds=rng.choice((0.00002, 0.0005, 0.002)),
+            snapshot_interval=rng.choice((2.0, 10.0, 3600.0)),
+            check_interval=rng.choice((0.0, 1.0, 4.0, 600.0)),
+            # Where disks are lost, acknowledged entries may be lost too, so a backup has no lower bound to check.
+            backup_interval=0.0 if self.faults == LOSSES else rng.choice((0.0, 0.0, 1.0, 5.0)),
+        )
 
     def with_upgrade(self, chooser: Random) -> "Settings":
         """These, with members that are upgraded, or not. None is where members forget: only leaders that were not

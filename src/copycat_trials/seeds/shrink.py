@@ -84,6 +84,7 @@ class _Shrinking:
             self._begin_sooner,
             self._say_it_in_round_numbers,
             self._set_as_usual,
+            self._lower_fewer_knobs,
         )
         before = None
         while before != str(self._best) and self._tried < self._tries:
@@ -158,6 +159,11 @@ class _Shrinking:
         for gone in self._best.settings.work:
             work = tuple(kind for kind in self._best.settings.work if kind != gone)
             self._is_enough(replace(self._best, settings=replace(self._best.settings, work=work)), f"without {gone}")
+
+    def _lower_fewer_knobs(self) -> None:
+        for gone in self._best.settings.knobs:
+            knobs = tuple(knob for knob in self._best.settings.knobs if knob != gone)
+            self._is_enough(replace(self._best, settings=replace(self._best.settings, knobs=knobs)), f"without {gone}")
 
     def _have_fewer(self, hosts: str) -> None:
         for count in range(1, getattr(self._best.settings, hosts)):

@@ -1,6 +1,7 @@
-"""A team that always wants more than its quota: there is never more than that, and removing always works."""
+"""Teams with quotas: one wants more than its quota and never gets it; one stays within it and is never refused."""
 
 from collections.abc import Iterator
+from functools import partial
 from random import Random
 
 from copycat.collections import DistributedMap
@@ -14,7 +15,7 @@ KEYS = [f"key {number}" for number in range(4 * ENTRIES_MAX)]
 BEYOND = f"quota of {ENTRIES_MAX} entries"
 SIZE, PUT_REFUSED, REMOVAL_REFUSED = "size", "put refused", "removal refused"
 
-REMOVAL_TRIES = 3
+TRIES = 3
 """One may fail with what was called beside it, if a connection was lost and all was sent again."""
 
 PUT_SHARE = 0.7
@@ -53,7 +54,7 @@ class QuotasWork(Work):
             if chooser.random() < PUT_SHARE:
                 await self.together([put] * calls)
                 return
-            for _ in range(REMOVAL_TRIES):
+            for _ in range(TRIES):
                 try:
                     await limited.remove(chooser.choice(KEYS), timeout=CALL_SECONDS)
                     break
@@ -79,3 +80,67 @@ class QuotasWork(Work):
         beyond = (f"43: there were {size} entries where {ENTRIES_MAX} may be" for size in sizes if size > ENTRIES_MAX)
         yield checked(f"{cls.path}: no more than the quota", len(sizes), beyond)
         yield checked(f"{cls.path}: refused", len(refused), (f"43: {name} was not to remove anything" for name in kept))
+
+
+BYTES_MAX = 6000
+BALLAST_BYTES = 1000
+VALUE_BYTES = 400
+SLOTS = 3
+"""The number of maps, each with one entry that all clients overwrite."""
+
+USED_BYTES_MAX = BALLAST_BYTES + SLOTS * VALUE_BYTES + 500  # with what a snapshot adds to the values
+OVERWRITE_REFUSED, USED = "overwrite refused", "used"
+
+
+class ByteQuotasWork(Work):
+    """Clients overwrite a few entries, which stay well within a byte quota, and ask how much of it is used.
+
+    The leader's estimate soon exceeds the quota, so it counts again and again. No client may notice that.
+    """
+
+    path = "metered"
+
+    async def use(self, name: str, client: Copycat, chooser: Random) -> None:
+        ballast, *slots = [
+            await self.create(client, f"{self.path}/{number}", DistributedMap[int, bytes])
+            for number in range(SLOTS + 1)
+        ]
+        await self.insist(partial(ballast.put, 0, bytes(BALLAST_BYTES), timeout=CALL_SECONDS))
+        while not self.site.is_over:
+            try:
+                await client.access.set_quota(path=self.path, size_bytes=BYTES_MAX)
+                break
+            except CopycatError:  # perhaps always: members that came late keep levels from rising
+                await self.rest(RETRY_SECONDS)
+
+        async def overwrite() -> None:
+            for _ in range(TRIES):
+                try:
+                    await chooser.choice(slots).put(0, bytes(VALUE_BYTES), timeout=CALL_SECONDS)
+                    return
+                except OverloadedError as error:
+                    if f"path {self.path}" not in str(error):
+                        raise
+            self.note(OVERWRITE_REFUSED, name)
+
+        async def act(calls: int) -> None:
+            await self.together([overwrite] * calls)
+            for usage in await client.access.quotas():
+                if usage.path == self.path:
+                    self.note(USED, usage.used.size_bytes)
+
+        await self.repeat(chooser, act, bursts=(1, 4, 6), share=3)
+
+    @classmethod
+    def judge(cls, history: History) -> Iterator[Check]:
+        used = [event.value for event in notes(history, cls.path, USED)]
+        breaches = [
+            f"43: {event.value} was refused a write that fits the quota"
+            for event in notes(history, cls.path, OVERWRITE_REFUSED)
+        ]
+        breaches += (
+            f"43: the leader reported {size} bytes, which the path never held"
+            for size in used
+            if not BALLAST_BYTES <= size <= USED_BYTES_MAX
+        )
+        yield checked(f"{cls.path}: only complete counts are seen", len(used), breaches)

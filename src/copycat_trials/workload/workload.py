@@ -17,13 +17,14 @@ from copycat_trials.workload.cache import CacheWork
 from copycat_trials.workload.claims import ElectionWork, LocksWork, LockWork, PermitWork, ReadWriteWork
 from copycat_trials.workload.counter import CounterWork
 from copycat_trials.workload.etcd import EtcdWork
+from copycat_trials.workload.expiry import ExpiryWork
 from copycat_trials.workload.group import GroupWork
 from copycat_trials.workload.guards import GuardsWork
 from copycat_trials.workload.ledger import LedgerMachine, LedgerWork, RushWork
 from copycat_trials.workload.map import MapWork
 from copycat_trials.workload.presence import PresenceWork
 from copycat_trials.workload.queue import QueueWork
-from copycat_trials.workload.quotas import QuotasWork
+from copycat_trials.workload.quotas import ByteQuotasWork, QuotasWork
 from copycat_trials.workload.readers import ReadersWork
 from copycat_trials.workload.reads import ReadsWork
 from copycat_trials.workload.rights import RightsWork
@@ -67,6 +68,8 @@ WORKS: dict[str, type[Work]] = {
     "presence": PresenceWork,
     "quotas": QuotasWork,
     "readers": ReadersWork,
+    "byte-quotas": ByteQuotasWork,
+    "expiry": ExpiryWork,
 }
 """With those that are asked for by name: they keep a cluster busy, or change it."""
 

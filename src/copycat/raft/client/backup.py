@@ -11,7 +11,7 @@ Source: protocol §8.7, §10.9.
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -52,6 +52,8 @@ BEGINNINGS_MAX = 5  # of the transfer; a cluster that changes its leader more of
 PAUSE_SECONDS = 0.1
 GREETING_SECONDS = 2.0  # a server says who leads as soon as it is connected to, once its cluster has formed
 
+RunJob = Callable[[Callable[[], object]], Awaitable[None]]
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Backup:
@@ -79,10 +81,12 @@ async def fetch_backup(
     force: bool = False,
     timeout: float = 30.0,
     disk: Disk | None = None,
+    run_job: RunJob | None = None,
 ) -> Backup:
     """Write a backup of the cluster at these addresses to `path`, which is a new file unless `force`.
 
     timeout: in seconds, how long to look for a leader, and to wait for each answer of it.
+    run_job: runs a call that writes to the disk; by default on a thread.
 
     Raises: ConfigurationError if there is such a file already; NoLeaderError or ConnectError, with what was tried, when
     no leader was found or it was lost again and again; AuthenticationError, at once, when no server takes this client,
@@ -91,7 +95,8 @@ async def fetch_backup(
     else all of it, if that came too late.
     """
     known = list(dict.fromkeys(addresses))
-    return await _Fetcher(transport, known, str(path), force, timeout, disk if disk is not None else OsDisk()).run()
+    disk = disk if disk is not None else OsDisk()
+    return await _Fetcher(transport, known, str(path), force, timeout, disk, run_job or _beside).run()
 
 
 class _Fetcher(Struct):
@@ -103,6 +108,7 @@ class _Fetcher(Struct):
     force: bool
     timeout: float
     disk: Disk
+    run_job: RunJob
     tried: dict[str, str] = {}
     members: dict[str, str] = {}  # id to address, of those that answered at one
     leader: str | None = None  # the address of the leader last heard of
@@ -208,13 +214,13 @@ class _Fetcher(Struct):
                 length = min(PIECE_BYTES, size - file.size)
                 connection.send(HEADER_BACKUP_READ.pack(Tag.BACKUP_READ, answers.request, file.size, length))
                 data = await self._piece(answers, file.size, length)
-                await _beside(partial(file.append, data))
-            await _beside(partial(file.finish, index))
+                await self.run_job(partial(file.append, data))
+            await self.run_job(partial(file.finish, index))
         except (_LostError, ProtocolError) as lost:
-            await _beside(file.remove)
+            await self.run_job(file.remove)
             raise _LostError(str(lost), is_begun=True) from None
         except OSError as error:
-            await _beside(file.remove)
+            await self.run_job(file.remove)
             raise StorageError(f"{self.path} cannot be written: {error.strerror or error}; nothing is left") from error
         except BaseException:
             file.remove()  # no thread writes to it any more

@@ -274,10 +274,8 @@ class Admission:
         self._deferred.setdefault(session_id, (ticket, []))[1].append((origin, frame))
         self._deferred_bytes += len(frame)
 
-    def count_usage(self) -> None:
-        """Continue the quota counts, and decide on the batches that waited for one that is now complete."""
-        if self.quotas is None or not self.quotas.advance():
-            return
+    def resume_deferred(self) -> None:
+        """Present the deferred batches to the quotas again, because a count is complete or a limit has changed."""
         deferred = self._deferred
         self._deferred = {}
         self._deferred_bytes = 0

@@ -65,7 +65,8 @@ class SimulatedCluster:
     configs: of members that have other times, by name. storage, options: of each member's Storage, such as
     `{"snapshot_log_size": 4096}`, and of its RaftServer. late: members that do not run before `start` is called.
     releases: what members run that do not begin with these resources or machines, by name. quiet_ms: for how long all
-    must have been as it is before levels rise.
+    must have been as it is before levels rise. step_seconds: the longest time that one step of a snapshot, a state
+    check or a quota count keeps a member busy.
     `async with` starts all members, waits for a leader unless one comes late, and in the end lets everything go and
     checks it.
 
@@ -88,6 +89,7 @@ class SimulatedCluster:
         late: Iterable[str] = (),
         releases: Mapping[str, Release] | None = None,
         quiet_ms: int = QUIET_MS,
+        step_seconds: float = 0.0,
     ) -> None:
         loop = asyncio.get_running_loop()
         if not isinstance(loop, VirtualLoop):
@@ -120,6 +122,7 @@ class SimulatedCluster:
         self.membership = SimulatedMembership(self)
         self._storage = storage if storage is not None else {}
         self._quiet_ms = quiet_ms
+        self._step_seconds = step_seconds
         self.nodes = {member.id: self._node(member) for member in self.members}
         self.hosts: dict[str, Host] = {}  # of the clients
         self._transports: dict[str, Transport] = {}  # likewise
@@ -138,6 +141,7 @@ class SimulatedCluster:
             on_fatal=self._fatal,
             storage=self._storage,
             quiet_ms=self._quiet_ms,
+            step_seconds=self._step_seconds,
             **options,
         )
 

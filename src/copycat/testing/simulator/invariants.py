@@ -165,6 +165,10 @@ class MemberWatch(Observer):
         raft = driver.raft
         self._before = (raft.role, raft.term)
         self._all.marks.stepping(raft, events)
+        if getattr(driver, "is_scanning", False):  # members of earlier releases do not say
+            self._all.marks.reach("a scan of the state took several event-loop iterations")
+            if driver.snapshots.taker.is_due(driver.now_ms(), driver.executor.applied_index):
+                self._all.marks.reach("a snapshot fell due during another scan")
         self._all.reads.stepping(events)
         for event in events:
             if isinstance(event, SnapshotTaken):
@@ -201,6 +205,8 @@ class MemberWatch(Observer):
     def captured(self, driver: Driver) -> None:
         """Keeps this state, so that members which begin with the snapshot can be compared."""
         self._all.compare_state(driver.raft.member_id, driver.executor)
+        if getattr(driver.executor, "is_late", False):  # members of earlier releases fire all timers at once
+            self._all.marks.reach("a snapshot was taken during a mass expiry")
 
     def answering(self, driver: Driver, consistency: int) -> None:
         """12: who answers by its lease has applied everything for which a client was answered."""
@@ -406,6 +412,11 @@ class ReadWatch:
         self._committed = 0
         self._led = 0  # the last index that a leader applied
         self._asked: dict[int, tuple[object, int]] = {}  # by identity: a read that waits, and what it must show
+
+    @property
+    def acknowledged_index(self) -> int:
+        """The highest index for which a leader may have answered a client."""
+        return self._led
 
     def stepping(self, events: Iterable[Event]) -> None:
         """A member is about to take these in."""

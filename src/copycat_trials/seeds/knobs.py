@@ -1,0 +1,133 @@
+"""Knobs: the size bounds and step budgets that a seed may lower, as FoundationDB's simulator does.
+
+The product's bounds suit states of millions of entries, and a simulated state has dozens. With the defaults, no
+incremental work would ever take a second step. A seed therefore draws each bound between a tiny value and its default.
+
+A knob sets module constants for the duration of one run. All members of a run share those modules, so they agree on the
+bounds that affect results.
+"""
+
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from importlib import import_module
+from random import Random
+from typing import Final, NamedTuple
+
+
+class Knob(NamedTuple):
+    """A constant of the product.
+
+    Attributes:
+        constant: Its name.
+        modules: The module of `copycat` that defines it, followed by those that import it.
+        least: The lowest value with which the product must work. Its type is that of the constant.
+    """
+
+    constant: str
+    modules: tuple[str, ...]
+    least: float = 1
+
+    @property
+    def default(self) -> float:
+        """The value that the constant has now, which is its default outside a run."""
+        value: float = getattr(import_module(f"copycat.{self.modules[0]}"), self.constant)
+        return value
+
+
+KNOBS: Final = {
+    # The budgets of one event-loop iteration.
+    "scan-seconds": Knob("LOOK_SECONDS", ("raft.server.driver",), 0.00001),
+    "passes": Knob("PASSES_MAX", ("raft.server.driver",)),
+    "apply-bytes": Knob("APPLY_BYTES_A_PASS", ("raft.server.driver",)),
+    "recent-bytes": Knob("RECENT_BYTES_MAX", ("raft.server.driver",)),
+    "freed-objects": Knob("FREED_AT_ONCE", ("raft.machine.timers",)),
+    # Snapshots and backups.
+    "copied-entries": Knob("COPIED_AT_ONCE", ("raft.machine.timers", "raft.machine.host")),
+    "weighed-resources": Knob("WEIGHED_AT_ONCE", ("raft.machine.snapshot",)),
+    "small-state": Knob("FEW", ("raft.machine.tables",)),
+    "encoded-values": Knob("STEP_COUNT_MAX", ("io.serializer",), 4),
+    "encoded-bytes": Knob("STEP_BYTES", ("io.serializer",), 100),
+    "copied-values": Knob("COPY_COUNT_MAX", ("io.serializer",), 4),
+    "part-bytes": Knob("PART_BYTES", ("resource.state",), 64),
+    "backup-chunk-bytes": Knob("PIECE_BYTES", ("raft.client.backup",), 500),
+    # State checks and quota counts.
+    "hashed-bytes": Knob("PIECE_BYTES", ("raft.server.state_checks",), 1000),
+    "hashed-sections": Knob("SECTIONS_MAX", ("raft.server.state_checks",)),
+    "counted-bytes": Knob("PIECE_BYTES", ("raft.server.usage",)),
+    "count-valid-bytes": Knob("BYTES_A_MS", ("raft.server.usage",)),
+    "count-valid-resources": Knob("RESOURCES_A_MS", ("raft.server.usage",)),
+    # Expiry.
+    "timers-per-block": Knob("TIMERS_A_BLOCK", ("raft.machine.timers",)),
+    "timers-per-resource": Knob("TIMERS_IN_TURN", ("raft.machine.timers",)),
+    "cancelled-timers": Knob("SPARE", ("raft.machine.timers",)),
+    "log-time-ms": Knob("TIME_KEPT_MS", ("raft.server.duties",), 100),
+    "expired-sessions": Knob("EXPIRED_AT_ONCE", ("raft.server.admission",)),
+    "ephemeral-removed": Knob("GONE_AT_ONCE", ("resource.entries",)),
+    "ephemeral-removed-per-ms": Knob("GONE_A_MILLISECOND", ("resource.entries",)),
+    "ephemeral-restored": Knob("RETURNED_AT_ONCE", ("resource.entries",)),
+    "queue-skipped": Knob("PASSED_OVER_MAX", ("coordination.queue_machine",)),
+    "queue-stale-ids": Knob("SPARE", ("coordination.queue_machine",)),
+    "queue-stale-groups": Knob("SPARE", ("coordination.queue_index",)),
+    # Answers and events in parts.
+    "queue-page-items": Knob("PAGE_ITEMS_MAX", ("coordination.queue_machine", "coordination.queue")),
+    "page-keys": Knob("PAGE_KEYS_MAX", ("collections.watching",)),
+    "page-bytes": Knob("PAGE_BYTES_MAX", ("collections.watching",)),
+    "page-scanned-keys": Knob("LOOKED_AT_MAX", ("collections.watching",)),
+    "sorted-keys": Knob("RUN_KEYS", ("collections.watched_machine",)),
+    "page-changes": Knob("PAGE_COUNT", ("resource.state",)),
+    "result-part-bytes": Knob("RESULTS_PART_BYTES", ("raft.protocol.entries", "raft.machine.executor"), 16),
+    "event-frame-bytes": Knob("FRAME_BYTES_MAX", ("raft.server.event_delivery",), 64),
+}
+
+SHARES: Final = (0.0, 0.4, 0.8, 1.0)
+"""A seed draws one of these as the probability that it lowers a knob."""
+
+SKEW: Final = 4
+"""The higher it is, the more values are near the least one. Most of a bound's range is above any simulated state."""
+
+
+def draw_knobs(rng: Random) -> tuple[str, ...]:
+    """Draw the knobs of a seed, each as `name=value`."""
+    share = rng.choice(SHARES)
+    drawn = []
+    for name, knob in KNOBS.items():
+        is_lowered = rng.random() < share
+        value = knob.least * (knob.default / knob.least) ** (rng.random() ** SKEW)
+        if is_lowered:
+            drawn.append(f"{name}={round(value) if isinstance(knob.least, int) else round(value, 6)}")
+    return tuple(drawn)
+
+
+def parse_knobs(settings: Iterable[str]) -> dict[str, float]:
+    """Read settings of the form `name=value`.
+
+    Raises:
+        ValueError: A name is unknown, or a value is no number between the knob's least value and its default.
+    """
+    values = {}
+    for setting in settings:
+        name, _, text = setting.partition("=")
+        if name not in KNOBS:
+            raise ValueError(f"there is no knob {name}; there are {', '.join(KNOBS)}")
+        knob = KNOBS[name]
+        try:
+            value = type(knob.least)(text)
+        except ValueError:
+            value = None
+        if value is None or not knob.least <= value <= knob.default:
+            raise ValueError(f"knob {name} takes a number from {knob.least} to {knob.default}, not {text!r}")
+        values[name] = value
+    return values
+
+
+@contextmanager
+def knobs_set(settings: Iterable[str]) -> Iterator[None]:
+    """Set these knobs in this whole process, and restore the defaults at the end."""
+    with ExitStack() as restore:
+        for name, value in parse_knobs(settings).items():
+            knob = KNOBS[name]
+            # All are imported first, or one that imports the constant would take the lowered value for its default.
+            for module in [import_module(f"copycat.{each}") for each in knob.modules]:
+                restore.callback(setattr, module, knob.constant, getattr(module, knob.constant))
+                setattr(module, knob.constant, value)
+        yield

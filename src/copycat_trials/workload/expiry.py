@@ -1,0 +1,69 @@
+"""Mass expiry: many queue items and map entries expire at one moment, while clients take the items behind them."""
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterator
+from functools import partial
+from random import Random
+
+from copycat.collections import DistributedMap
+from copycat.coordination import DistributedQueue
+from copycat.handle import Copycat
+from copycat.testing.history import History
+from copycat_trials.workload.work import CALL_SECONDS, Check, Work, checked, notes
+
+ENTRIES = "expiring/entries"
+TAKEN, LEFT = "taken", "left"
+
+BACKLOGS = (4, 12, 24)
+TTL_SECONDS = 0.2
+FRESH_ITEMS = 3
+SETTLE_SECONDS = 2.0  # for the log time to pass the last time to live
+
+
+class ExpiryWork(Work):
+    """Every client adds a backlog that expires at once, and a few items that never expire, and then takes items."""
+
+    path = "expiring/jobs"
+
+    async def use(self, name: str, client: Copycat, chooser: Random) -> None:
+        queue: DistributedQueue[str] | None = await self.create_later(client, self.path, DistributedQueue[str])
+        if queue is None:
+            return
+        entries: DistributedMap[str, int] = await self.create(client, ENTRIES, DistributedMap[str, int])
+        rounds = 0
+
+        async def take() -> None:
+            self.note(TAKEN, await queue.get(timeout=1.0))
+
+        async def act(_calls: int) -> None:
+            nonlocal rounds
+            rounds += 1
+            backlog = [f"{name}-{rounds}-{number}" for number in range(chooser.choice(BACKLOGS))]
+            fresh = [f"{name}-{rounds}-fresh-{number}" for number in range(FRESH_ITEMS)]
+            await self.together(
+                [
+                    *(partial(queue.put, item, ttl=TTL_SECONDS, timeout=CALL_SECONDS) for item in backlog),
+                    *(partial(queue.put, item, timeout=CALL_SECONDS) for item in fresh),
+                    *(partial(entries.put, key, 0, ttl=TTL_SECONDS, timeout=CALL_SECONDS) for key in backlog[::4]),
+                ]
+            )
+            await asyncio.sleep(TTL_SECONDS)
+            await self.together([take] * FRESH_ITEMS)
+
+        await self.repeat(chooser, act)
+
+    async def conclude(self, client: Copycat) -> None:
+        if self.is_there:
+            await asyncio.sleep(SETTLE_SECONDS)
+            entries: DistributedMap[str, int] = await client.create(ENTRIES, DistributedMap[str, int])
+            self.note(LEFT, await entries.size())
+
+    @classmethod
+    def judge(cls, history: History) -> Iterator[Check]:
+        taken = Counter(event.value for event in notes(history, cls.path, TAKEN))
+        twice = (f"21: {item} was done {count} times" for item, count in taken.items() if count > 1)
+        yield checked(f"{cls.path}: each item done once", len(taken), twice)
+        sizes = [event.value for event in notes(history, cls.path, LEFT)]
+        left = (f"24: {size} entries outlived their time to live" for size in sizes if size)
+        yield checked(f"{ENTRIES}: all expired", len(sizes), left)

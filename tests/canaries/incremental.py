@@ -1,0 +1,30 @@
+"""Canaries in incremental work, which only seeds with tiny bounds can find."""
+
+from tests.canaries.canary import Canary
+
+INCREMENTAL = (
+    Canary(
+        name="A snapshot that falls due is queued behind another scan",
+        module="copycat.raft.server.driver",
+        before="if not self._looks and self.snapshots.taker.is_due(now, self.executor.applied_index):",
+        after="if self.snapshots.taker.is_due(now, self.executor.applied_index):",
+        danger="a snapshot or a backup during a state check or a quota count halts the member",
+        judges=("one snapshot is written at a time",),
+    ),
+    Canary(
+        name="A claim skips a limited number of expired items, and remembers that outside the snapshot",
+        module="copycat.coordination.queue_machine",
+        before="if until and self._executor.version >= 5:",
+        after="if False:",
+        danger="a member that was restored during a mass expiry diverges, and finished items come back",
+        judges=("6", "21", "28", "30", "DivergenceError"),
+    ),
+    Canary(
+        name="A quota refuses a batch by its estimate",
+        module="copycat.raft.server.usage",
+        before="if self.counted + amount > limit and self._is_valid_for(ticket, now_ms):",
+        after="if True:",
+        danger="a team that only overwrites its entries is refused",
+        judges=("43",),
+    ),
+)
