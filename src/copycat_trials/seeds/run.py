@@ -209,6 +209,7 @@ def simulated(report: Report, play: Play, options: Mapping[str, Any] | None = No
     began = time.process_time()  # for the report; nothing depends on it
 
     async def scenario(cluster: SimulatedCluster) -> None:
+        cluster.invariants.replays_snapshots = bool(settings.knobs)
         staleness = staleness_seconds(cluster.config) / (1 - DRIFT_MAX)
         clock = SimulatedClock(lambda: cluster.now)
         facts: dict[str, Any] = {"seed": report.seed, STALENESS: staleness}

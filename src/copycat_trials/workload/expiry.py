@@ -15,9 +15,12 @@ from copycat_trials.workload.work import CALL_SECONDS, Check, Work, checked, not
 ENTRIES = "expiring/entries"
 TAKEN, LEFT = "taken", "left"
 
-BACKLOGS = (4, 12, 24)
+BACKLOGS = (8, 24)
 TTL_SECONDS = 0.2
-FRESH_ITEMS = 3
+FRESH_ITEMS = 2
+TAKES = 2 * FRESH_ITEMS
+"""Clients take more than they put. An item that was left over would be found before any claim reaches a backlog."""
+
 SETTLE_SECONDS = 2.0  # for the log time to pass the last time to live
 
 
@@ -34,7 +37,7 @@ class ExpiryWork(Work):
         rounds = 0
 
         async def take() -> None:
-            self.note(TAKEN, await queue.get(timeout=1.0))
+            self.note(TAKEN, await queue.get(timeout=2 * TTL_SECONDS))
 
         async def act(_calls: int) -> None:
             nonlocal rounds
@@ -49,7 +52,7 @@ class ExpiryWork(Work):
                 ]
             )
             await asyncio.sleep(TTL_SECONDS)
-            await self.together([take] * FRESH_ITEMS)
+            await self.together([take] * TAKES)
 
         await self.repeat(chooser, act)
 

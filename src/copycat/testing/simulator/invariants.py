@@ -11,6 +11,7 @@ Names and numbers are those of reliability §1.
 
 from bisect import bisect_right, insort
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextvars import Context
 from dataclasses import dataclass, field
 from itertools import zip_longest
 from typing import Any
@@ -35,11 +36,12 @@ from copycat.raft.core.member_lists import majority
 from copycat.raft.core.raft import CARRY_MEMBERSHIP, Raft
 from copycat.raft.core.recovering import Recovering
 from copycat.raft.machine.executor import CommittedBlock, Ended, LogExecutor, Outcome, Raised, Registered
-from copycat.raft.machine.snapshot import sections
+from copycat.raft.machine.snapshot import capture, restore, sections
 from copycat.raft.machine.tables import at_once
 from copycat.raft.protocol.entries import NOT_YET, BlockKind, End
 from copycat.raft.protocol.messages import AppendResponse, SnapshotId, VoteRequest, VoteResponse
 from copycat.raft.protocol.operations import ConsistencyLevel
+from copycat.raft.protocol.wire import decode_chunks, encode_chunks
 from copycat.raft.server.driver import Driver, Observer
 from copycat.testing.simulator.disk import FaultyDisk
 from copycat.testing.simulator.loop import Host
@@ -50,10 +52,15 @@ LOG_NAME = "copycat"  # of every member, in its directory
 COMPARE_EVERY = 128
 """How many blocks apart the members' whole state is compared, which is dear. What each block does is always."""
 
+REPLAYED_BLOCKS = 32
+"""The number of blocks for which a state that was restored from a snapshot follows the member that took it."""
+
 
 class Invariants:
     """Looks at every step of every member, over all their lives.
 
+    replays_snapshots: whether each snapshot is restored at once, and must apply the next blocks as its member does.
+    Otherwise only the few snapshots from which a member happens to restart are tested in that way.
     marks: what was brought about. Raises InvariantError within the member that breaks a rule, which halts it.
     """
 
@@ -62,6 +69,7 @@ class Invariants:
         self.cluster = ClusterWatch()
         self.membership = MembershipWatch(self.cluster)
         self.reads = ReadWatch()
+        self.replays_snapshots = False
         self.steps = 0
         self.states_compared = 0
         self.snapshots_compared = 0
@@ -150,6 +158,8 @@ class MemberWatch(Observer):
         self._disk = disk
         self._core = Watch()
         self._before: tuple[object, int] = (None, 0)  # role and term before the step that is being taken
+        self._restored: LogExecutor | None = None  # from this member's latest snapshot
+        self._blocks_to_replay = 0
 
     def began(self, driver: Driver) -> None:
         """Check that a member which begins remembers what it has told others."""
@@ -201,10 +211,27 @@ class MemberWatch(Observer):
         self._all.marks.applied(block, outcomes)
         self._all.reads.applied(raft, driver.executor.applied_index)
         self._all.applied(raft.member_id, driver.executor, block, outcomes)
+        if self._blocks_to_replay:
+            self._replay(raft.member_id, block)
+
+    def _replay(self, member: str, block: CommittedBlock) -> None:
+        """6: a state that was restored from a snapshot applies a block as the member that took the snapshot does."""
+        restored = self._restored
+        if restored is None or restored.applied_index + 1 != block.first_index:
+            self._blocks_to_replay = 0  # a leader's snapshot has replaced the member's state
+            return
+        self._blocks_to_replay -= 1
+        outcomes = Context().run(restored.apply, block)  # on no host, so that slow commands take no time
+        restored.take_published()
+        self._all.applied(f"a snapshot of {member}", restored, block, outcomes)
 
     def captured(self, driver: Driver) -> None:
         """Keeps this state, so that members which begin with the snapshot can be compared."""
         self._all.compare_state(driver.raft.member_id, driver.executor)
+        if self._all.replays_snapshots:
+            self._restored = driver.snapshots.receiver._make_executor()
+            restore(self._restored, decode_chunks(encode_chunks(capture(driver.executor))))
+            self._blocks_to_replay = REPLAYED_BLOCKS
         if getattr(driver.executor, "is_late", False):  # members of earlier releases fire all timers at once
             self._all.marks.reach("a snapshot was taken during a mass expiry")
 
