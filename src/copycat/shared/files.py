@@ -80,10 +80,6 @@ class SharedDisk(Disk, Protocol):
         """Whether its path still leads to the directory that was entered, with the data that was in it first. Raises:
         OSError if that is not known."""
 
-    @property
-    def passes_locks_on(self) -> bool:
-        """Whether a lock in the directory that was entered certainly keeps off all who can open it."""
-
     def identity(self, path: str) -> int:
         """Return a number that tells the file at `path` from every copy of it. Raises: FileNotFoundError."""
 

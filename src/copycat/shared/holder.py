@@ -35,7 +35,7 @@ from typing import TYPE_CHECKING, Any
 
 from copycat.errors import CopycatError, DirectoryGoneError, DirectoryInUseError, NoLeaderError, StorageError
 from copycat.io.storage.disk import LockHandle
-from copycat.io.storage.locks import LOOKS_OF_A_NEWCOMER, gone
+from copycat.io.storage.locks import gone
 from copycat.io.storage.storage import LOCK_FILE, Storage, explain
 from copycat.io.transport.transport import Accept, Connection, FrameHandler, Server, Transport
 from copycat.raft.client.in_flight import HELLO
@@ -71,9 +71,6 @@ SHARED_ON = "shared on "
 
 SUCCEED_ATTEMPTS, SUCCEED_SECONDS = 5, 0.001
 """The system takes a dead process's connections away first, or its locks. After these, clients dial again anyway."""
-
-NEWCOMER_SECONDS = 0.5
-"""Between two looks of a newcomer. All of them together take longer than the time between two looks of a holder."""
 
 UNSHARED_SECONDS = 0.5
 """So long a holder of an earlier release may take, once it has said who it is, to note that it shares."""
@@ -395,7 +392,8 @@ class ReplicaHolder:
             self.problem = self._explained(error)
             return
         try:
-            await self._make_sure()
+            self.require_place()
+            await self._storage.confirm_reserved()
         except BaseException as error:
             self._storage.close()
             if not isinstance(error, Exception):
@@ -431,15 +429,6 @@ class ReplicaHolder:
         except OSError as error:
             raise explain(self.directory, error) from error
         self.require_place()
-
-    async def _make_sure(self) -> None:
-        """Give another process that may have the lock, too, time to say so. Raises: DirectoryInUseError; as
-        `require_place`."""
-        self.require_place()
-        if not self._disk.passes_locks_on:
-            for _ in range(LOOKS_OF_A_NEWCOMER):
-                await asyncio.sleep(NEWCOMER_SECONDS)
-                self._storage.check_place()
 
     def require_place(self) -> None:
         """Raises DirectoryGoneError if the path leads to other data than this process has opened, or to none: to begin

@@ -71,10 +71,6 @@ class ProcessDisk:
     def is_in_place(self) -> bool:
         return self._entered in (None, self._directories.named)
 
-    @property
-    def passes_locks_on(self) -> bool:
-        return True
-
     def real(self, path: str) -> str:
         """Return where on the disk that is, for this process. Raises: FileNotFoundError."""
         directory = self._entered if self._entered is not None else self._directories.named

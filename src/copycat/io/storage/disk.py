@@ -23,7 +23,6 @@ from copycat.io.storage.locks import (
     Place,
     PlaceLock,
     describe_process,
-    doubtful_file_system,
     holder_of,
     lock_file,
     make_directory,
@@ -175,11 +174,6 @@ class OsDisk:
         """Whether its path still leads to the directory that was entered, with its data. Raises: OSError if that is not
         known."""
         return self._place is None or self._place.is_in_place
-
-    @property
-    def passes_locks_on(self) -> bool:
-        """Whether a lock in the directory that was entered certainly keeps off all who can open it."""
-        return self._place is None or doubtful_file_system(self._place.path) is None
 
     def _place_of(self, path: str) -> Place | None:
         return self._place if self._place is not None and self._place.holds(path) else None

@@ -4,6 +4,10 @@ A data directory is locked twice. No clean-up can remove the lock of the directo
 `lock` in it says who has locked it, and is all that earlier releases lock. A person may remove that file as "stale", or
 put back an old copy of it; then the process that holds the directory creates it again.
 
+Some file systems let two processes take the same lock. There, the content of the file decides. Each process writes its
+own text, and a thread reads the file twice a second. A process that already uses the directory objects to a foreign
+text by writing its own again. A newcomer waits for that objection before it writes any data, and then gives up.
+
 Source: flock(2).
 """
 
@@ -19,7 +23,8 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-from copycat.errors import ConfigurationError, DirectoryGoneError, DirectoryInUseError
+from copycat.errors import ClosedError, ConfigurationError, DirectoryGoneError, DirectoryInUseError
+from copycat.util.loop_thread import Gate, OwnThread
 from copycat.util.open_files import (
     GROUP_FILE,
     UNCHANGED,
@@ -273,6 +278,11 @@ def _given(made: int, owner: Owner) -> int:
 TEXT_BYTES_MAX = 4096
 LOOKS_OF_A_NEWCOMER = 3
 """So many times the process that had the lock before can object: it looks as often."""
+CHECK_SECONDS = 0.5
+"""The time between two checks of the lock file, where locks may not be shared. Releases up to 0.9 check once a second,
+so all checks of a newcomer together must take longer than that."""
+OBJECTION_CHECKS = 6
+"""For this many checks after an objection, the same foreign text counts as a process that refuses to give up."""
 NO_LOCKS_ON_DIRECTORIES = (errno.EBADF, errno.EISDIR, errno.EINVAL, errno.ENOTSUP, errno.ENOLCK)
 """What file systems say that lock only what can be written, such as NFS."""
 
@@ -320,6 +330,10 @@ class FileLock:
         data = text.encode()
         os.pwrite(self._descriptor, data, 0)  # first, so that no reader finds an empty file
         os.ftruncate(self._descriptor, len(data))
+
+    def sync(self) -> None:
+        """Send what was written to the file server, so that other hosts can read it."""
+        os.fsync(self._descriptor)
 
     def read(self) -> str:
         """Read the notes in it."""
@@ -375,7 +389,13 @@ class PlaceLock:
         self._inherited = inherited
         self._changing = threading.Lock()  # one thread looks, and another may note something
         self._looks = 0  # at which all was well
-        self._has_objected = False
+        self._objected_to: str | None = None  # the latest foreign text
+        self._objected_at = 0  # the value of `_looks` then
+        self._doubtful_file_system = doubtful_file_system(place.path)
+        self._watcher: OwnThread | None = None
+        self._closed = Gate()
+        self._decided = Gate()  # the lock is confirmed, lost or closed
+        self._failure: Exception | None = None  # why the watcher has given up
         self._file: FileLock | None = None
         self._directory = FileLock(lambda: place.open(place.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
         try:
@@ -383,9 +403,53 @@ class PlaceLock:
                 raise _in_use(place.path, self._said_there() or "")
             self._file = self._lock_file()
             self._directory.hide()
+            self._start_watcher()
         except BaseException:  # a full disk, too: without its handle the lock could not be given back
             self.close()
             raise
+
+    def _start_watcher(self) -> None:
+        """Check the lock file on a thread, if locks may not be shared.
+
+        The thread objects to newcomers for as long as the lock is held, also while the server reads its state, waits
+        for its cluster to form, or has halted.
+        """
+        if self._doubtful_file_system is None:
+            self._decided.open()
+            return
+        watcher = OwnThread(self._watch, "copycat-lock", end=self._closed.open)
+        watcher.start()
+        self._watcher = watcher
+
+    def _watch(self) -> None:
+        while self._failure is None and not self._closed.wait(CHECK_SECONDS):
+            try:
+                self.check()
+            except Exception as error:
+                # After the confirmation, other errors may pass, and the server's own checks report them.
+                if isinstance(error, DirectoryInUseError) or not self._decided.is_open:
+                    self._failure = error
+            if self._looks >= LOOKS_OF_A_NEWCOMER:
+                self._decided.open()
+        self._decided.open()
+
+    @property
+    def is_decided(self) -> bool:
+        """Whether `confirm` would return or raise without waiting."""
+        return self._decided.is_open
+
+    def confirm(self) -> None:
+        """Block until any other process that uses the directory has had time to object.
+
+        Raises:
+            ClosedError: The lock was closed meanwhile.
+            DirectoryInUseError: Another process has objected. For other errors, see `DirectoryLock.check`.
+        """
+        self._decided.wait()
+        if self._failure is not None:
+            raise self._failure
+        if self._closed.is_open:
+            raise ClosedError(f"{self._place.path} was closed while it was being opened")
 
     def _take_directory(self) -> bool:
         try:
@@ -402,12 +466,17 @@ class PlaceLock:
             if self._file is None:
                 left = file.read().splitlines()
                 self._lines += [line for line in self._inherited if line in left]
-            file.write(self._text)
+            self._write(file)
             file.hide()
         except BaseException:
             file.close()
             raise
         return file
+
+    def _write(self, file: FileLock) -> None:
+        file.write(self._text)
+        if self._doubtful_file_system is not None:
+            file.sync()
 
     @property
     def _text(self) -> str:
@@ -418,7 +487,7 @@ class PlaceLock:
         with self._changing:
             if self._file is not None and there != (line in self._lines):
                 self._lines = [each for each in self._lines if each != line] + [line] * there
-                self._file.write(self._text)
+                self._write(self._file)
 
     def _said_there(self) -> str | None:
         """Read what the lock file says to a process that opens it now; None: there is none."""
@@ -433,6 +502,8 @@ class PlaceLock:
 
     def check(self) -> None:
         """Put the lock file back if it was removed or replaced. Raises: as `DirectoryLock.check`."""
+        if self._failure is not None:
+            raise self._failure
         if not self._place.is_in_place:
             raise gone(self._place.path)
         with self._changing:
@@ -441,7 +512,7 @@ class PlaceLock:
     def _check_file(self) -> None:
         said, file = self._said_there(), self._file
         if said == self._text:
-            self._looks, self._has_objected = self._looks + 1, False
+            self._looks += 1
         elif file is not None and said == file.read():
             self._object(file, said)
         elif file is not None:
@@ -449,19 +520,28 @@ class PlaceLock:
             file.close()
 
     def _object(self, file: FileLock, said: str) -> None:
-        """Another process has locked the same file. Who came first says so, once, and stays; who came just now, or is
-        not heard, gives up."""
-        if self._looks < LOOKS_OF_A_NEWCOMER or self._has_objected:
-            kind = doubtful_file_system(self._place.path) or "its file system"
+        """Object to another process that has locked the same file, or give up.
+
+        This process gives up if it is a newcomer, or if the other process has written the same text again. Each lock
+        has a text of its own, so a series of newcomers never displaces the process that came first.
+        """
+        remembered = OBJECTION_CHECKS if self._doubtful_file_system is not None else 0
+        is_repeated = said == self._objected_to and self._looks - self._objected_at <= remembered
+        if self._looks < LOOKS_OF_A_NEWCOMER or is_repeated:
+            kind = self._doubtful_file_system or "its file system"
             raise DirectoryInUseError(
                 f"{self._place.path} is in use by {_first_line(said)}, though this process could lock it, too: {kind} "
                 "keeps locks to itself. Keep the data on a disk of this host; with several hosts, run a member on each"
             )
-        self._has_objected = True
-        file.write(self._text)
+        self._objected_to = said
+        self._objected_at = self._looks
+        self._write(file)
 
     def close(self) -> None:
         """Give it back. Harmless when repeated."""
+        self._closed.open()
+        if self._watcher is not None:
+            self._watcher.join()  # it must not use a descriptor that is closed
         if self._file is not None:
             self._file.close()
         self._directory.close()

@@ -9,6 +9,7 @@ import os
 import stat
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -24,7 +25,9 @@ from copycat.io.storage.disk import (
     is_full,
 )
 from copycat.io.storage.locks import LOCK_FILE as LOCK_FILE
+from copycat.io.storage.locks import PlaceLock
 from copycat.io.storage.locks import holder_of as holder_of
+from copycat.util.loop_thread import on_own_thread
 from copycat.util.options import Buildable, Range
 
 if TYPE_CHECKING:
@@ -183,10 +186,29 @@ class Storage(Buildable):
         """Make the directory and lock it, until the handle or this storage is closed. notes, inherited: lines for the
         lock file, as for `Disk.lock_directory`.
 
+        On a file system that may not share locks, this blocks for 1.5 seconds, in which another process that uses the
+        directory can object. On an event loop, call `reserve` and await `confirm_reserved` first.
+
         Raises: DirectoryInUseError naming the process that holds it; StorageError if it cannot be written.
         """
-        if self._reserved:
-            return self._reserved.pop()
+        handle = self._reserved.pop() if self._reserved else self._take_lock(notes, inherited)
+        try:
+            self._confirm(handle)
+        except BaseException:
+            if handle in self._held:
+                self._held.remove(handle)
+            handle.close()
+            raise
+        return handle
+
+    def _confirm(self, handle: DirectoryLock) -> None:
+        if isinstance(handle, PlaceLock):
+            try:
+                handle.confirm()
+            except OSError as error:
+                raise explain(self.directory, error) from error
+
+    def _take_lock(self, notes: Sequence[str], inherited: Sequence[str]) -> DirectoryLock:
         if self.level is StorageLevel.MEMORY:
             from copycat.io.storage.memory import MemoryDisk
 
@@ -200,8 +222,20 @@ class Storage(Buildable):
         return handle
 
     def reserve(self, notes: Sequence[str] = (), inherited: Sequence[str] = ()) -> None:
-        """Lock the directory now; the next `lock` is given this very one. Raises: as `lock`."""
-        self._reserved.append(self.lock(notes, inherited))
+        """Lock the directory now, without waiting; the next `lock` is given this very one.
+
+        Harmless when the directory is reserved already. Raises: as `lock`.
+        """
+        if not self._reserved:
+            self._reserved.append(self._take_lock(notes, inherited))
+
+    async def confirm_reserved(self) -> None:
+        """Wait, without blocking the event loop, for as long as `lock` would. Raises: as `lock`."""
+        for handle in [*self._reserved]:
+            if isinstance(handle, PlaceLock) and not handle.is_decided:
+                await on_own_thread(partial(self._confirm, handle), "copycat-locking")
+            else:
+                self._confirm(handle)
 
     def note(self, line: str, *, there: bool) -> None:
         """Let the lock file say this as well, or no longer. Raises: OSError."""
