@@ -56,6 +56,8 @@ class Metadata(msgspec.Struct, frozen=True):
     is nothing to say of them. `lease_ms`: for so long it may have promised not to vote when it stops; unset for the
     usual setting. `acknowledged`: of each other member a term, the index up to which it had everything on disk then, by
     its own word, and whether it voted for this one; as of a while ago, and unset where there is nothing to say.
+    `earlier_starts`: starts before those in `lives`, by member; unset if there are none. Releases up to 0.9 drop this
+    field when they save.
     """
 
     term: int
@@ -75,6 +77,7 @@ class Metadata(msgspec.Struct, frozen=True):
     levels: Levels | msgspec.UnsetType = msgspec.UNSET
     lease_ms: int | msgspec.UnsetType = msgspec.UNSET
     acknowledged: dict[str, tuple[int, int, bool]] | msgspec.UnsetType = msgspec.UNSET
+    earlier_starts: dict[str, tuple[tuple[int, bytes], ...]] | msgspec.UnsetType = msgspec.UNSET
 
 
 class MetadataKeeper(Protocol):

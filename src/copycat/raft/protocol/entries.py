@@ -243,6 +243,31 @@ class MemberStart(NamedTuple):
         """Whether the process of `other` cannot be the latest any more."""
         return self.number >= other.number and self != other
 
+    def conflicts_with(self, history: Iterable["MemberStart"]) -> bool:
+        """Whether `history` has another start with this number, which proves that one of the two ran on a copy.
+
+        A number that is missing from `history` proves nothing, so a history can always be shortened safely.
+        """
+        return any(start.number == self.number and start.mark != self.mark for start in history)
+
+
+OWN_STARTS_MAX: Final = 512
+"""The most earlier starts that a member keeps of itself. Each takes 13 bytes in its metadata and in its hello."""
+
+PEER_STARTS_MAX: Final = 32
+"""The most earlier starts that a member keeps of each other member."""
+
+
+def append_start(history: Sequence[MemberStart], start: MemberStart, limit: int) -> tuple[MemberStart, ...]:
+    """Return `history` with `start` at its end, and with at most `limit` starts.
+
+    A full history loses a start from its middle. The oldest starts identify a copy that was started very often. The
+    newest identify a copy of a directory that had been started very often.
+    """
+    if len(history) < limit:
+        return (*history, start)
+    return (*history[: limit // 2], *history[limit // 2 + 1 :], start)
+
 
 class Acknowledged(NamedTuple):
     """The acknowledgement of a member to the sender of a hello: in `term`, that everything up to `match_index` is

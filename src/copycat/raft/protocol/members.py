@@ -139,6 +139,8 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         `entries.Recorded`.
     begins_with: the digest of the state a restored member begins with; compared while forming.
     lives: the latest start of each member that the sender knows of, its own among them.
+    earlier_starts: starts before those in `lives`, by member; see `Identity.earlier_starts`. Releases up to 0.9
+        neither send nor read them.
     vouched: what each member has acknowledged to the sender, or, as its leader, said to have on disk.
     places: the address of each member as the sender knows it, and its own as it is now.
     credentials: opaque; for a later authenticator.
@@ -172,6 +174,7 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     reads_held: bool = False
     wall_ms: int = 0
     log_end: tuple[int, int] = (0, 0)
+    earlier_starts: dict[str, tuple[MemberStart, ...]] = {}
 
 
 _decode_hello = msgspec.msgpack.Decoder(Hello).decode

@@ -41,7 +41,7 @@ from copycat.raft.core.member_lists import Membership
 from copycat.raft.core.raft import CARRY_MEMBERSHIP, Raft
 from copycat.raft.machine.executor import LogExecutor
 from copycat.raft.machine.snapshot import restore
-from copycat.raft.protocol.entries import Acknowledged, MemberStart
+from copycat.raft.protocol.entries import OWN_STARTS_MAX, Acknowledged, MemberStart, append_start
 from copycat.raft.protocol.levels import Level, why_unfit
 from copycat.raft.protocol.members import Configuration, Member, decode_configuration
 from copycat.raft.protocol.messages import SnapshotId
@@ -89,25 +89,12 @@ class Directory:
                     f"{self._storage.directory} belongs to member {metadata.member_id!r}, not to {self._member.id!r}: "
                     "give each member a directory of its own"
                 )
-            known = {name: MemberStart(*start) for name, start in metadata.lives.items()}
-            starts = {**known, self._member.id: next_start(known.get(self._member.id), self._random)}
-            self._metadata = metadata = keeper.save(msgspec.structs.replace(metadata, lives=starts))
+            self._metadata = metadata = keeper.save(_with_next_start(metadata, self._random))
         except OSError as error:
             raise explain(self._storage.directory, error) from error
         if metadata.begins_with and not metadata.cluster_id:
             require_beginning(self._storage, metadata, self._members)
-        return Identity(
-            member=self._member,
-            members=self._members_in_force(metadata),
-            configured=self._members,
-            incarnation=metadata.incarnation,
-            cluster_id=metadata.cluster_id,
-            incarnations=dict(metadata.incarnations),
-            begins_with=metadata.begins_with,
-            passive=frozenset(Member.parse(text).id for text in metadata.passive),
-            starts=starts,
-            awaits_vote=metadata.awaits_vote,
-        )
+        return identity_of(metadata, self._member, self._members_in_force(metadata), self._members)
 
     def _members_in_force(self, metadata: Metadata) -> list[Member]:
         """Return the members in force: once formed the cluster's own list counts; only addresses are taken from this
@@ -143,7 +130,7 @@ class Directory:
             "incarnations": dict(identity.incarnations),
             "members": [str(member) for member in recorded if member.id not in identity.passive],
             "passive": [str(member) for member in recorded if member.id in identity.passive],
-            "lives": dict(identity.starts),
+            **_stored_starts(identity),
             "awaits_vote": identity.awaits_vote,
         }
         return lambda: self._save(**changes)
@@ -207,7 +194,7 @@ class Directory:
 
     def save_starts(self, identity: Identity, *, outdated: bool = False) -> Callable[[], None]:
         """Save the members' latest starts, likewise; and with `outdated` that this one's data is an older copy."""
-        changes: dict[str, object] = {"lives": dict(identity.starts)}
+        changes = _stored_starts(identity)
         if outdated:
             changes["outdated"] = True
         return lambda: self._save(**changes)
@@ -304,14 +291,15 @@ class Directory:
             view.append(first, count, term, chain, size)
             if kind in CARRY_MEMBERSHIP:
                 carrying.append(first)
+        term, vote = term_and_vote(metadata, view.last_term)
         return Raft(
             member_id=self._member.id,
             memberships=self._memberships(newest, log, carrying, metadata),
             read_membership=read_membership,
             config=config,
             log=view,
-            term=max(metadata.term, view.last_term),
-            vote=metadata.vote if metadata.term >= view.last_term else "",
+            term=term,
+            vote=vote,
             log_time=max(log.last_time, newest.header.time if newest is not None else 0),
             random=random,
             now_ms=now_ms,
@@ -319,7 +307,7 @@ class Directory:
             voting=not log.is_faulty,
             put_back=metadata.outdated,
             lease_ms=promised_ms,
-            acknowledged={name: Acknowledged(*each) for name, each in (metadata.acknowledged or {}).items()},
+            acknowledged=acknowledged_in(metadata),
         )
 
     def _memberships(
@@ -357,6 +345,63 @@ class Directory:
     def close(self) -> None:
         """Unlock the directory. Harmless when repeated."""
         self._storage.close()
+
+
+def identity_of(
+    metadata: Metadata, member: Member, members: Sequence[Member], configured: Sequence[Member]
+) -> Identity:
+    """Return the identity that is stored in `metadata`. The other arguments are as for `Identity`."""
+    return Identity(
+        member=member,
+        members=members,
+        configured=configured,
+        incarnation=metadata.incarnation,
+        cluster_id=metadata.cluster_id,
+        incarnations=dict(metadata.incarnations),
+        begins_with=metadata.begins_with,
+        passive=frozenset(Member.parse(text).id for text in metadata.passive),
+        starts=starts_in(metadata),
+        earlier_starts=earlier_starts_in(metadata),
+        awaits_vote=metadata.awaits_vote,
+    )
+
+
+def starts_in(metadata: Metadata) -> dict[str, MemberStart]:
+    """Return the latest known start of each member."""
+    return {name: MemberStart(*start) for name, start in metadata.lives.items()}
+
+
+def earlier_starts_in(metadata: Metadata) -> dict[str, tuple[MemberStart, ...]]:
+    """Return the stored `Identity.earlier_starts`. A directory that got a new id has none, because it has no starts."""
+    stored = metadata.earlier_starts or {}
+    return {name: tuple(map(MemberStart._make, starts)) for name, starts in stored.items() if name in metadata.lives}
+
+
+def acknowledged_in(metadata: Metadata) -> dict[str, Acknowledged]:
+    """Return what each other member has acknowledged to the owner of `metadata`."""
+    return {name: Acknowledged(*each) for name, each in (metadata.acknowledged or {}).items()}
+
+
+def term_and_vote(metadata: Metadata, last_term: int) -> tuple[int, str]:
+    """Return the term and the vote of a member whose log ends in `last_term`."""
+    return (metadata.term, metadata.vote) if metadata.term >= last_term else (last_term, "")
+
+
+def _stored_starts(identity: Identity) -> dict[str, object]:
+    return {"lives": dict(identity.starts), "earlier_starts": dict(identity.earlier_starts) or msgspec.UNSET}
+
+
+def _with_next_start(metadata: Metadata, random: random.Random) -> Metadata:
+    """Count a start, and add the previous one to the directory's history."""
+    name = metadata.member_id
+    starts = starts_in(metadata)
+    earlier = earlier_starts_in(metadata)
+    previous = starts.get(name)
+    # A cluster of one needs no history, because no other member could compare it.
+    if previous is not None and len(metadata.incarnations) != 1:
+        earlier[name] = append_start(earlier.get(name, ()), previous, OWN_STARTS_MAX)
+    starts[name] = next_start(previous, random)
+    return msgspec.structs.replace(metadata, lives=starts, earlier_starts=earlier or msgspec.UNSET)
 
 
 def next_start(latest: MemberStart | None, random: random.Random) -> MemberStart:

@@ -23,7 +23,7 @@ from msgspec import Struct, field
 from copycat.errors import ConfigurationError, ForeignDirectoryError, HandshakeError
 from copycat.raft.core.raft import Raft
 from copycat.raft.core.recovering import acknowledgements, electable_end
-from copycat.raft.protocol.entries import MemberStart, Recorded, to_record
+from copycat.raft.protocol.entries import PEER_STARTS_MAX, MemberStart, Recorded, append_start, to_record
 from copycat.raft.protocol.levels import OWN, Level, why_unfit, within
 from copycat.raft.protocol.members import (
     ChangeRequest,
@@ -115,6 +115,10 @@ class Identity(Struct, kw_only=True):
         announced_levels: how far the others want to.
         steady_since_ms: since when, by `Clock.boottime_ms`, this member could go to these whenever it was started, if
         it is alone; otherwise when it was started.
+    earlier_starts: starts before those in `starts`, oldest first. Under this member's id, they are the history of its
+        directory since all other members last knew its current start. Under another id, they are the starts that this
+        member knew before, and that the other member has not yet compared with its history.
+    start_known_by: the members that know this member's current start, and no start that conflicts with its history.
     """
 
     member: Member
@@ -138,6 +142,8 @@ class Identity(Struct, kw_only=True):
     announced_levels: dict[str, dict[str, int]] = {}
     reads_held: dict[str, bool] = {}  # whether a member reads how much its leader has on disk
     starts: dict[str, MemberStart] = {}
+    earlier_starts: dict[str, tuple[MemberStart, ...]] = {}
+    start_known_by: set[str] = set()
     addresses: MemberAddresses = field(default_factory=MemberAddresses)
     raft: Raft | None = None
     in_force: Mapping[str, int] = {}
@@ -174,6 +180,7 @@ class Identity(Struct, kw_only=True):
         self.starts = {
             name: start for name, start in self.starts.items() if name in (*self.incarnations, self.member.id)
         }
+        self.earlier_starts = {name: starts for name, starts in self.earlier_starts.items() if name in self.starts}
 
     def note_removed(self, removed: Sequence[str]) -> None:
         """The removal of these is committed: forget what they announced."""
@@ -206,6 +213,7 @@ class Identity(Struct, kw_only=True):
             levels=self.levels,
             level_max=self.level_max,
             lives=self.starts,
+            earlier_starts=self.earlier_starts,
             vouched=acknowledgements(raft) if raft is not None else {},
             places={
                 **{name: each.address for name, each in self.addresses.recorded.items()},
@@ -265,16 +273,48 @@ class Identity(Struct, kw_only=True):
         return [name for name, start in hello.lives.items() if name in known and start.supersedes(self.starts[name])]
 
     def note_starts(self, hello: Hello) -> bool:
-        """Take over later starts of members, which another one knows. Returns whether there are any."""
+        """Take over the later starts that another member knows, and forget those that are no longer needed.
+
+        Returns:
+            Whether anything has changed that must be saved.
+        """
+        before = dict(self.earlier_starts)
         later = {
             name: start
             for name, start in hello.lives.items()
             if name in self.incarnations and name != self.member.id and start.number > self._number_of(name)
         }
+        # A higher number does not prove descent, because a copy may have been started more often than its original.
+        for name in sorted(later.keys() & self.starts.keys()):
+            kept = self.earlier_starts.get(name, ())
+            self.earlier_starts[name] = append_start(kept, self.starts[name], PEER_STARTS_MAX)
         self.starts.update(later)
         for name in later.keys() - {hello.member_id}:
             self.addresses.announced.pop(name, None)  # of an earlier start: where it is now it will tell
-        return bool(later)
+        if hello.member_id != self.member.id:
+            self._forget_compared_starts(hello)
+        return bool(later) or self.earlier_starts != before
+
+    def _forget_compared_starts(self, hello: Hello) -> None:
+        """Forget the earlier starts, of the sender and of this member, that can no longer reveal a rollback."""
+        own = self.member.id
+        sender = hello.member_id
+        history = hello.earlier_starts.get(sender, ())
+        # A conflicting start stays until the sender has seen it in a hello, and has cleared its history.
+        conflicting = tuple(start for start in self.earlier_starts.pop(sender, ()) if start.conflicts_with(history))
+        if conflicting:
+            self.earlier_starts[sender] = conflicting
+        if hello.lives.get(own) == self.starts.get(own) and self.forgotten_start(hello) is None:
+            self.start_known_by.add(sender)
+        if self.start_known_by >= set(self.ids) - {own}:
+            self.earlier_starts.pop(own, None)
+
+    def forgotten_start(self, hello: Hello) -> MemberStart | None:
+        """Return an earlier start of this member that the sender knows, and that this directory did not make."""
+        own = self.member.id
+        known = [*hello.earlier_starts.get(own, ()), *([hello.lives[own]] if own in hello.lives else [])]
+        history = self.earlier_starts.get(own, ())
+        return next((start for start in known if start.conflicts_with(history)), None)
 
     def note_place(self, hello: Hello) -> bool:
         """Take over the address that a member announces, if it is the member that is known. Returns whether it is
@@ -295,6 +335,7 @@ class Identity(Struct, kw_only=True):
         name = self.member.id
         latest = max(self._number_of(name), hello.lives[name].number if name in hello.lives else 0)
         self.starts[name] = MemberStart(latest + 1, self.starts[name].mark)
+        self.earlier_starts.pop(name, None)  # or the same rollback would be found again after catching up
 
     def _number_of(self, name: str) -> int:
         start = self.starts.get(name)
