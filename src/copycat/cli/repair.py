@@ -27,8 +27,8 @@ example: copycat repair data/a --to saved.backup
 
 For a single member with a damaged log, or when less than a majority of the members is left. Stop the members, and
 name all directories that still exist; they are not changed. The most complete one is written as a backup, from which
-`copycat restore` makes a new cluster. With undamaged directories of a majority, nothing is lost. Otherwise the
-command says what is lost, and writes nothing without --accept-loss.
+`copycat restore` makes a new cluster. With undamaged directories of a majority of the voters, nothing is lost;
+older copies do not count. Otherwise the command says what is lost, and writes nothing without --accept-loss.
 
 JSON: path, index, size, from and losses.
 

@@ -205,6 +205,11 @@ def _look(disk: Disk, directory: str, in_use_by: str | None) -> Inspection:
             f"at index {found.diverged_at} the state of this member was found not to be the others': it does not start "
             "again, unless states are not compared there"
         )
+    if found.metadata is not None and found.metadata.outdated:
+        found.notes.append(
+            "this is an older copy, which may lack acknowledged writes: its member has no vote until a leader has sent "
+            "them"
+        )
     found.snapshots.sort(key=lambda report: report.index)
     newest = found.newest
     inventory = take_inventory(disk, directory, "copycat", b"")

@@ -4,6 +4,10 @@ A majority of the members has every acknowledged entry. So among the sound logs 
 election has all of them: that of the highest last term, and then the highest last index. With fewer logs, or with
 damage, there is no way to know, and a person must decide whether the rest is good enough.
 
+Which directories count towards that majority is decided by the servers' own rules, applied to the stored data as if the
+members met. The configuration is that of the most up-to-date log. A directory counts if its member is a voter in that
+configuration, with that incarnation, if its log is undamaged, and if no other directory shows that it was rolled back.
+
 A member whose state differed has the same log as the others, but another state. So its log counts, and its state is
 used only if there is no other.
 
@@ -16,24 +20,41 @@ Source: Raft dissertation §3.6.1.
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from copycat.errors import ConfigurationError, LogError, StorageError, check
+from copycat.errors import ConfigurationError, ForeignDirectoryError, LogError, StorageError, check
 from copycat.io.storage.base import LogBase
 from copycat.io.storage.disk import Disk
 from copycat.io.storage.inspection import Inspection, blocks_of
+from copycat.io.storage.metadata import Metadata
 from copycat.io.storage.snapshot_file import SnapshotEncoder, SnapshotFile, SnapshotHeader, parse_snapshot_file_name
 from copycat.io.storage.snapshots import BackupFile
+from copycat.raft.core.config import RaftConfig
+from copycat.raft.core.log_view import LogView
 from copycat.raft.core.member_lists import majority
+from copycat.raft.core.raft import Raft
+from copycat.raft.core.recovering import electable_end
 from copycat.raft.machine.snapshot import capture
 from copycat.raft.offline.replay import configuration_of, replay, where_there_are_states
-from copycat.raft.protocol.members import Configuration, Member
+from copycat.raft.protocol.entries import MemberStart
+from copycat.raft.protocol.members import ALONE, Configuration, Hello, Member
+from copycat.raft.protocol.messages import SnapshotId
 from copycat.raft.protocol.operations import ValueCodec
 from copycat.raft.protocol.wire import encode_chunks
+from copycat.raft.server.directory import (
+    acknowledged_in,
+    earlier_starts_in,
+    identity_of,
+    read_membership,
+    starts_in,
+    term_and_vote,
+)
+from copycat.raft.server.identity import Identity
+from copycat.raft.server.incoming import why_outdated
 from copycat.raft.server.machines import MakeMachines
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RepairCandidate:
-    """One directory: where its sound log ends, and whether it holds all that its member ever acknowledged.
+    """One directory: where its sound log ends, and whether that log is undamaged (`is_whole`).
 
     diverged_at: the index at which its state was found not to be that of the others; 0 for none.
     """
@@ -75,13 +96,21 @@ def survey(disk: Disk, inspections: Sequence[Inspection]) -> Salvage:
             candidates.append(candidate)
     if not candidates:
         raise LogError(f"nothing can be saved. {'; '.join(useless)}. Restore a backup: `copycat restore`")
-    clusters = sorted({each.cluster_id.hex()[:8] for each in candidates if each.cluster_id})
-    if len(clusters) > 1:
-        raise ConfigurationError(f"these directories belong to several clusters: {', '.join(clusters)}")
-    agreeing = [each for each in candidates if not each.diverged_at]
-    best = max(agreeing or candidates, key=_reach)
-    doubts = _doubts(best, max(candidates, key=_reach))
-    return Salvage(best=best, losses=doubts + _losses(best, candidates, inspections) + useless)
+    _require_one_cluster(candidates)
+    hellos = _hellos(inspections, candidates)
+    outgrown = [each for each in candidates if _why_outgrown(each, hellos)]
+    current = [each for each in candidates if each not in outgrown] or candidates
+    agreeing = [each for each in current if not each.diverged_at]
+    best = max(agreeing or current, key=_reach)
+    furthest = max(current, key=_reach)
+    forks = [
+        f"{each.found.where}: this older copy has continued alone, to index {each.end.index} of term {each.end.term}. "
+        "What only it has acknowledged is not taken"
+        for each in outgrown
+        if _reach(each) > _reach(furthest)
+    ]
+    losses = _losses(best, furthest.configuration, candidates, inspections, hellos)
+    return Salvage(best=best, losses=_doubts(best, furthest) + forks + losses + useless)
 
 
 def write_backup(
@@ -133,7 +162,7 @@ def _candidate(disk: Disk, found: Inspection) -> RepairCandidate | None:
         configuration=configuration,
         configuration_index=index,
         cluster_id=next((each for each in known if each), b""),
-        is_whole=found.faulty_from is None and not _lacks_a_snapshot(found),
+        is_whole=found.faulty_from is None and not _lacks_a_snapshot(found) and not _is_contradictory(found),
         diverged_at=found.diverged_at,
     )
 
@@ -147,6 +176,11 @@ def _lacks_a_snapshot(found: Inspection) -> bool:
     """Whether a damaged snapshot went further than all that is sound: the member may have acknowledged that."""
     names = [parse_snapshot_file_name("copycat", damage.path.rpartition("/")[2]) for damage in found.damages]
     return any(named is not None and named[0] > found.last_index for named in names)
+
+
+def _is_contradictory(found: Inspection) -> bool:
+    """Whether the log does not belong to the snapshot. Such damage is reported for the directory, not for a file."""
+    return any(damage.path == found.where for damage in found.damages)
 
 
 def _end(disk: Disk, found: Inspection) -> LogBase:
@@ -179,16 +213,133 @@ def _doubts(best: RepairCandidate, furthest: RepairCandidate) -> list[str]:
     return []
 
 
+def _require_one_cluster(candidates: Sequence[RepairCandidate]) -> None:
+    """Raise ConfigurationError unless servers on these directories would accept each other as one cluster."""
+    formed = [each for each in candidates if each.cluster_id]
+    clusters = sorted({each.cluster_id for each in formed})
+    if len(clusters) > 1:
+        names = ", ".join(each.hex()[:8] for each in clusters)
+        raise ConfigurationError(f"these directories belong to several clusters: {names}")
+    # A restored directory has no cluster id until it has met the others, and its log outranks that of the old cluster.
+    restored = [each for each in candidates if not each.cluster_id]
+    for each in restored:
+        if formed:
+            belongs = any(_has_incarnation(other.configuration, each) for other in formed)
+        else:
+            belongs = each.found.base == restored[0].found.base
+        if not belongs:
+            raise ConfigurationError(
+                f"{each.found.where} was restored from a backup for another cluster than that of "
+                f"{(formed or restored)[0].found.where}: name only the directories of one cluster"
+            )
+
+
+def _has_incarnation(configuration: Configuration, candidate: RepairCandidate) -> bool:
+    """Whether `configuration` lists this very directory, and not another one with the same member id."""
+    metadata = candidate.found.metadata
+    return metadata is not None and configuration.incarnations.get(metadata.member_id) == metadata.incarnation
+
+
+def _as_server(candidate: RepairCandidate, metadata: Metadata) -> tuple[Identity, Raft]:
+    """Return the identity and the Raft core that a server would load from this directory."""
+    end = candidate.end
+    term, vote = term_and_vote(metadata, end.term)
+    raft = Raft(
+        member_id=metadata.member_id,
+        memberships=[read_membership(candidate.configuration_index, candidate.configuration.encode())],
+        read_membership=read_membership,
+        config=RaftConfig(),
+        log=LogView(end.index, end.term, end.chain),  # only its end matters here
+        term=term,
+        vote=vote,
+        log_time=end.time,
+        random=lambda: 0.0,
+        now_ms=0,
+        snapshot=SnapshotId(index=end.index, term=end.term, chain=end.chain, time=end.time, size=0),
+        voting=candidate.is_whole,
+        put_back=metadata.outdated,
+    )
+    own = Member(metadata.member_id, ALONE.host, ALONE.port)  # it is never dialled
+    identity = identity_of(metadata, own, candidate.configuration.all_members, ())
+    identity.starts.setdefault(own.id, MemberStart(0, b""))  # a restored directory may never have been started
+    identity.raft = raft
+    return identity, raft
+
+
+def _hellos(inspections: Sequence[Inspection], candidates: Sequence[RepairCandidate]) -> list[Hello]:
+    """Return what each directory would tell the other members. One without a usable log still knows of them."""
+    log_ends = {
+        each.found.where: electable_end(_as_server(each, each.found.metadata)[1])
+        for each in candidates
+        if each.found.metadata is not None
+    }
+    clusters = {each.cluster_id for each in candidates}
+    return [
+        Hello(
+            role="member",
+            cluster_id=metadata.cluster_id,
+            member_id=metadata.member_id,
+            lives=starts_in(metadata),
+            earlier_starts=earlier_starts_in(metadata),
+            vouched=acknowledged_in(metadata),
+            log_end=log_ends.get(found.where, (0, 0)),
+        )
+        for found in inspections
+        if (metadata := found.metadata) is not None and metadata.cluster_id in clusters
+    ]
+
+
+def _why_outgrown(candidate: RepairCandidate, hellos: Sequence[Hello]) -> str | None:
+    """Return why this is a copy from when its member was the only voter; None if nothing shows that."""
+    if candidate.found.metadata is None:
+        return None
+    identity, _ = _as_server(candidate, candidate.found.metadata)
+    for hello in hellos:
+        try:
+            identity.check_not_outgrown(hello)
+        except ForeignDirectoryError:
+            return f"it is an older copy, from before {hello.member_id} joined"
+    return None
+
+
+def _why_not_counted(candidate: RepairCandidate, configuration: Configuration, hellos: Sequence[Hello]) -> str | None:
+    """Return why this directory does not count towards a majority of `configuration`; None if it counts."""
+    metadata = candidate.found.metadata
+    if not candidate.is_whole:
+        return "its data is damaged"
+    if metadata is None:
+        names = [*(each.id for each in configuration.all_members), *configuration.removed]
+        is_only_member = len({*names, *(hello.member_id for hello in hellos)}) == 1
+        return None if is_only_member else "its metadata is damaged or missing, so its member is not known"
+    name = metadata.member_id
+    if name in [each.id for each in configuration.passive_members]:
+        return f"{name} has no vote, so writes were acknowledged without it"
+    if name not in [each.id for each in configuration.active_members]:
+        return f"{name} was removed" if name in configuration.removed else f"{name} is not among the members"
+    if configuration.incarnations and not _has_incarnation(configuration, candidate):
+        return f"the cluster knows another directory of {name}"
+    if metadata.outdated:
+        return "it is an older copy, and has not caught up"
+    identity, raft = _as_server(candidate, metadata)
+    for hello in hellos:
+        if why := why_outdated(identity, raft, hello):
+            return f"it is an older copy, or lacks what was there: {why}"
+    return _why_outgrown(candidate, hellos)
+
+
 def _losses(
-    best: RepairCandidate, candidates: Sequence[RepairCandidate], inspections: Sequence[Inspection]
+    best: RepairCandidate,
+    configuration: Configuration,
+    candidates: Sequence[RepairCandidate],
+    inspections: Sequence[Inspection],
+    hellos: Sequence[Hello],
 ) -> list[str]:
-    newest = max(candidates, key=lambda each: each.configuration_index).configuration
-    voters = [Member.parse(text).id for text in newest.members]
-    whole = {each.member for each in candidates if each.is_whole and each.member in voters}
-    if len(voters) == 1:
-        whole |= {voters[0] for each in candidates if each.is_whole}  # whose else could it be
-    needed = majority(len(voters))
-    if len(whole) >= needed:
+    """List what may be lost; nothing if the directories of a majority of the voters in `configuration` count."""
+    reasons = [(each, _why_not_counted(each, configuration, hellos)) for each in candidates]
+    counted = {each.member or configuration.active_members[0].id for each, why in reasons if why is None}
+    voters = len(configuration.members)
+    needed = majority(voters)
+    if len(counted) >= needed:
         return []
     losses = [
         f"{each.where}: indices {max(each.faulty_from, best.end.index + 1)} to {each.lost_to} at least were durable "
@@ -196,12 +347,18 @@ def _losses(
         for each in inspections
         if each.faulty_from is not None and each.lost_to is not None and each.lost_to > best.end.index
     ]
-    if len(voters) > 1:
-        losses.append(
-            f"{len(voters)} members have a vote and {needed} whole directories of theirs are needed for everything "
-            f"that was acknowledged; here are {len(whole)}. What the others acknowledged after index {best.end.index} "
-            "is lost, and there is no way to tell how much that is"
+    if voters == 1 and not any(each.is_whole for each in candidates):
+        return losses or [f"{best.found.where}: what was durable after index {best.end.index} is damaged or missing"]
+    losses += dict.fromkeys(f"{each.found.where} does not count: {why}" for each, why in reasons if why is not None)
+    if voters == 1:
+        shortfall = f"only {configuration.active_members[0].id} has a vote, and no whole directory of it is here"
+    else:
+        shortfall = (
+            f"{voters} members have a vote and {needed} whole directories of theirs are needed for everything that "
+            f"was acknowledged; here are {len(counted)}"
         )
-    elif not losses:
-        losses.append(f"{best.found.where}: what was durable after index {best.end.index} is damaged or missing")
-    return losses
+    return [
+        *losses,
+        f"{shortfall}. What the others acknowledged after index {best.end.index} is lost, and there is no way to tell "
+        "how much that is",
+    ]
