@@ -1,0 +1,215 @@
+"""Which directories `repair` counts before it says that nothing is lost."""
+
+import asyncio
+import random
+import shutil
+from collections.abc import Awaitable, Callable, Mapping
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from copycat.errors import ConfigurationError
+from copycat.io.serializer import Serializer
+from copycat.io.storage import Storage
+from copycat.io.storage.disk import OsDisk
+from copycat.raft.core.events import ChangeProposed
+from copycat.raft.offline.restore import read_backup, write_directory
+from copycat.raft.protocol.members import Change, decode_configuration, parse_members
+from copycat.testing.simulator.cluster import SimulatedCluster, simulate
+from tests.raft.offline.test_repair import found_in, judged, saved, written
+from tests.raft.offline.test_restore import machines
+from tests.raft.server.cluster import Cluster, add
+from tests.raft.server.test_lost_data import NOTED_SECONDS, numbers
+from tests.raft.server.test_start_history import fail_to_start, restart
+
+Files = Mapping[str, bytes]
+
+
+def store(directory: Path, files: Files) -> None:
+    directory.mkdir()
+    for name, data in files.items():
+        (directory / name).write_bytes(data)
+
+
+def play(scenario: Callable[[SimulatedCluster], Awaitable[None]], members: int, directory: Path) -> None:
+    """Run the scenario, and write what each member leaves into a real directory."""
+
+    async def main(cluster: SimulatedCluster) -> None:
+        await cluster.elected()
+        await scenario(cluster)
+        cluster.crash(*cluster.nodes)
+        for name, node in cluster.nodes.items():
+            store(directory / name, node.copy())
+
+    simulate(main, members=members)
+
+
+def losses(directory: Path, *names: str) -> str:
+    return "\n".join(judged(directory, *names).losses)
+
+
+async def join(cluster: SimulatedCluster, name: str, *, vote: bool) -> None:
+    cluster.join(name, vote=vote)
+    await asyncio.sleep(5)
+    assert name in [each.id for each in (cluster.membership.voters if vote else cluster.membership.members)]
+
+
+async def change(cluster: SimulatedCluster, kind: Change, name: str) -> None:
+    cluster.membership.ask(kind, name)
+    await asyncio.sleep(5)
+
+
+def lose_metadata(directory: Path) -> None:
+    for path in directory.glob("metadata-*"):
+        path.write_bytes(b"damaged")
+
+
+def test_a_learner_does_not_count_even_if_its_metadata_is_lost(tmp_path: Path) -> None:
+    play(lambda cluster: join(cluster, "b", vote=False), 1, tmp_path)
+
+    assert "b has no vote" in losses(tmp_path, "b")
+    assert losses(tmp_path, "a") == losses(tmp_path, "b", "a") == ""
+    lose_metadata(tmp_path / "b")
+    assert "its member is not known" in losses(tmp_path, "b")
+
+
+@pytest.mark.parametrize(("kind", "why"), [(Change.DEMOTE, "b has no vote"), (Change.REMOVE, "b was removed")])
+def test_a_former_voter_does_not_count(tmp_path: Path, kind: Change, why: str) -> None:
+    play(lambda cluster: change(cluster, kind, "b"), 2, tmp_path)
+
+    assert why in losses(tmp_path, "b")
+    assert losses(tmp_path, "b", "a") == ""
+
+
+def test_a_promoted_learner_counts(tmp_path: Path) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        await join(cluster, "c", vote=False)
+        await change(cluster, Change.PROMOTE, "c")
+
+    play(scenario, 2, tmp_path)
+
+    assert losses(tmp_path, "b", "c") == ""
+
+
+def test_the_uncommitted_configuration_of_a_deposed_leader_is_not_used(tmp_path: Path) -> None:
+    """By that configuration, which has the highest index, two directories would be a majority."""
+    names: list[str] = []
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        leader = await cluster.elected()
+        server = cluster.nodes[leader].server
+        assert server is not None
+        assert server.driver is not None
+        second, third, fourth = [name for name in cluster.nodes if name != leader]
+        values = await numbers(cluster, "writer")
+        cluster.partition([leader], [second, third, fourth])
+        writes = [values.put("x", number) for number in range(20)]
+        await asyncio.sleep(0.02)
+        raft = server.driver.raft
+        server.driver.post(ChangeProposed(decode_configuration(raft.membership.body).demoted(fourth).encode()))
+        await asyncio.sleep(0.1)
+        assert len(raft.voters) == 3
+        cluster.crash(leader, "writer")
+        for write in writes:
+            write.cancel()
+        await cluster.elected()
+        await cluster.level()
+        names.extend((leader, second, third))
+
+    play(scenario, 4, tmp_path)
+
+    assert "4 members have a vote" in losses(tmp_path, *names[:2])
+    assert losses(tmp_path, *names) == ""
+
+
+@pytest.mark.parametrize("failed_starts", [0, 1, 5])
+def test_a_copy_does_not_count_if_another_directory_knows_a_later_start(tmp_path: Path, failed_starts: int) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        cluster.crash("b")
+        files = cluster.nodes["b"].copy()
+        await restart(cluster, "b")
+        cluster.crash("b")
+        store(tmp_path / "original", cluster.nodes["b"].copy())
+        cluster.put_back("b", files)
+        fail_to_start(cluster, "b", failed_starts)
+
+    play(scenario, 3, tmp_path)
+
+    assert "c knows of a later start of b" in losses(tmp_path, "b", "c")
+    assert losses(tmp_path, "a", "b", "c") == losses(tmp_path, "original", "c") == ""
+    assert "here are" in losses(tmp_path, "b", "original")
+
+
+def test_a_copy_does_not_count_if_it_lacks_what_it_acknowledged(tmp_path: Path) -> None:
+    names: list[str] = []
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        leader = await cluster.elected()
+        follower = next(name for name in cluster.nodes if name != leader)
+        files = cluster.nodes[follower].copy()
+        await (await numbers(cluster, "writer")).put("x", 1)
+        await asyncio.sleep(NOTED_SECONDS)
+        cluster.put_back(follower, files)
+        names.extend((leader, follower))
+
+    play(scenario, 3, tmp_path)
+
+    assert "has acknowledged index" in losses(tmp_path, *names)
+
+
+def test_a_copy_from_when_the_member_was_alone_is_not_taken_although_its_term_is_higher(tmp_path: Path) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        for name in "bc":
+            await join(cluster, name, vote=True)
+
+    async def continue_alone(cluster: SimulatedCluster) -> None:
+        await restart(cluster, "a", 3)
+
+    (tmp_path / "alone").mkdir()
+    play(scenario, 1, tmp_path)
+    play(continue_alone, 1, tmp_path / "alone")  # the same seed gives the same cluster
+
+    salvage = judged(tmp_path, "alone/a", "b", "c")
+
+    assert salvage.best.member == "b"
+    assert "has continued alone" in salvage.losses[0]
+
+
+@pytest.mark.parametrize(
+    ("changes", "why"), [({"outdated": True}, "has not caught up"), ({"incarnation": bytes(16)}, "another directory")]
+)
+async def test_metadata_can_disqualify_a_directory(tmp_path: Path, changes: dict[str, object], why: str) -> None:
+    await written(tmp_path)
+    keeper = Storage(tmp_path / "b").open_metadata()
+    metadata = keeper.load()
+    assert metadata is not None
+    keeper.save(replace(metadata, **changes))
+
+    assert why in losses(tmp_path, "a", "b")
+    assert losses(tmp_path, "a", "b", "c") == ""
+    assert ("older copy" in "".join(found_in(tmp_path, "b")[0].notes)) is ("outdated" in changes)
+
+
+async def test_a_log_that_contradicts_its_snapshot_is_damaged(tmp_path: Path) -> None:
+    for name in ("one", "other"):
+        async with Cluster(1, tmp_path / name) as cluster:
+            await add(await cluster.client(), 1)
+            await cluster.servers["a"].take_snapshot()
+    for path in (tmp_path / "other" / "a").glob("*.snapshot"):
+        shutil.copy(path, tmp_path / "one" / "a")
+
+    assert "damaged or missing" in losses(tmp_path / "one", "a")
+
+
+async def test_a_restored_directory_is_not_mixed_with_those_of_the_old_cluster(tmp_path: Path) -> None:
+    await written(tmp_path)
+    saved(judged(tmp_path, "a", "b"), tmp_path / "backup")
+    restored = read_backup(OsDisk(), str(tmp_path / "backup"), machines(), Serializer(), 0)
+    members = parse_members("a=127.0.0.1:1,b=127.0.0.1:2,c=127.0.0.1:3")
+    for member in members:
+        write_directory(Storage(tmp_path / f"new-{member.id}"), restored, member, members, random.Random(member.id))
+
+    with pytest.raises(ConfigurationError, match="new-c was restored from a backup for another cluster"):
+        judged(tmp_path, "a", "b", "new-c")
+    assert losses(tmp_path, "new-a", "new-b") == ""

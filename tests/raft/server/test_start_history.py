@@ -1,0 +1,169 @@
+"""A rolled-back directory is recognised after any number of starts, and a healthy one never is.
+
+Source: protocol §2.8.
+"""
+
+import asyncio
+import random
+
+import pytest
+
+from copycat.io.storage import Storage
+from copycat.raft.protocol.entries import MemberStart, append_start
+from copycat.raft.server.directory import Directory
+from copycat.raft.server.identity import Identity
+from copycat.testing.simulator.cluster import SimulatedCluster, simulate
+from tests.raft.server.test_lost_data import numbers
+from tests.seeds import seeds
+
+pytestmark = pytest.mark.simulation
+
+OWN_STARTS_MAX = 32
+
+
+@pytest.fixture(autouse=True)
+def short_history(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("copycat.raft.server.directory.OWN_STARTS_MAX", OWN_STARTS_MAX)
+
+
+def identity_of(cluster: SimulatedCluster, name: str) -> Identity:
+    server = cluster.nodes[name].server
+    assert server is not None
+    return server.identity
+
+
+def warned(caplog: pytest.LogCaptureFixture) -> list[str]:
+    """Return the member of each warning about an older copy."""
+    return [message.partition(":")[0] for message in caplog.messages if "is an older copy" in message]
+
+
+def fail_to_start(cluster: SimulatedCluster, name: str, times: int) -> None:
+    """Count starts that end before the member listens."""
+    node = cluster.nodes[name]
+    chance = random.Random(node.disk.operations)
+    for _ in range(times):
+        directory = Directory(Storage(name, disk=node.disk), node.member, cluster.members, chance)
+        directory.open()
+        directory.close()
+
+
+async def restart(cluster: SimulatedCluster, name: str, times: int = 1) -> None:
+    for _ in range(times):
+        cluster.crash(name)
+        cluster.start(name)
+        await asyncio.sleep(0.5)
+
+
+@pytest.mark.parametrize(
+    ("of_original", "of_copy"), [(0, 1), (0, 5), (3, 9), (3, 2 * OWN_STARTS_MAX), (OWN_STARTS_MAX, OWN_STARTS_MAX + 9)]
+)
+def test_a_copy_elects_nobody_however_many_starts_have_failed(
+    of_original: int, of_copy: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def scenario(cluster: SimulatedCluster) -> int | None:
+        values = await numbers(cluster, "writer")
+        await values.put("x", 1)
+        cluster.crash("b")
+        files = cluster.nodes["b"].copy()
+        fail_to_start(cluster, "b", of_original)
+        await restart(cluster, "b")
+        cluster.crash("c")
+        await values.put("x", 2)
+        cluster.crash("a")
+        cluster.put_back("b", files)
+        fail_to_start(cluster, "b", of_copy)
+        cluster.start("b", "c")
+        await asyncio.sleep(10)
+        assert warned(caplog) == ["b"]
+        assert all("start of b" in message for message in caplog.messages if "is an older copy" in message)
+        cluster.start("a")
+        await cluster.level()
+        await restart(cluster, "b", 2)
+        assert warned(caplog) == ["b"]
+        return await (await numbers(cluster, "reader")).get("x")
+
+    assert simulate(scenario) == 2
+
+
+@pytest.mark.parametrize("seed", seeds(4, quick=1))
+def test_a_witness_remembers_a_start_although_others_report_later_starts_of_the_copy(
+    seed: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        await cluster.elected()
+        cluster.crash("b", "d")
+        files = cluster.nodes["b"].copy()
+        await restart(cluster, "b")
+        cluster.crash("a", "c", "e")
+        cluster.put_back("b", files)
+        cluster.start("d")
+        await restart(cluster, "b", 4)  # d missed the start of the original
+        cluster.crash("b")
+        await restart(cluster, "c", 2)
+        assert identity_of(cluster, "c").starts["b"] == identity_of(cluster, "d").starts["b"]
+        assert warned(caplog) == []
+        await restart(cluster, "b")
+        await asyncio.sleep(2)
+        assert warned(caplog) == ["b"]
+
+    simulate(scenario, members=5, seed=seed)
+
+
+@pytest.mark.parametrize("seed", seeds(8, quick=1))
+def test_no_healthy_directory_is_taken_for_a_copy_whenever_the_power_fails(
+    seed: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    chance = random.Random(seed)
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        await cluster.elected()
+        for _ in range(100):
+            name = chance.choice("abc")
+            if cluster.nodes[name].is_up:
+                cluster.crash(name, power=True)
+            else:
+                cluster.start(name)
+            await asyncio.sleep(chance.choice((0.001, 0.01, 0.2)) * chance.random())
+        cluster.revive(*"abc")
+        await cluster.elected()
+        identities = [identity_of(cluster, name) for name in "abc"]
+        await cluster.until(lambda: not any(each.earlier_starts for each in identities), 30, "empty histories")
+
+    simulate(scenario, seed=seed)
+
+    assert warned(caplog) == []
+
+
+def test_more_unseen_starts_than_the_history_holds_are_harmless(caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        await cluster.elected()
+        cluster.crash("a", "b")
+        fail_to_start(cluster, "b", OWN_STARTS_MAX // 2 + 9)
+        await restart(cluster, "b")  # c knows this start, which will drop out of the history
+        cluster.crash("b")
+        fail_to_start(cluster, "b", OWN_STARTS_MAX)
+        await restart(cluster, "b")
+        assert len(identity_of(cluster, "b").earlier_starts["b"]) == OWN_STARTS_MAX
+        await restart(cluster, "a")
+        await cluster.elected()
+
+    simulate(scenario)
+
+    assert warned(caplog) == []
+
+
+def test_a_cluster_of_one_keeps_no_history() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        await cluster.elected()
+        await restart(cluster, "a", 3)
+        assert identity_of(cluster, "a").earlier_starts == {}
+
+    simulate(scenario, members=1)
+
+
+def test_a_full_history_keeps_its_oldest_and_its_newest_starts() -> None:
+    history: tuple[MemberStart, ...] = ()
+    for number in range(1, 10):
+        history = append_start(history, MemberStart(number, b""), 4)
+
+    assert [start.number for start in history] == [1, 2, 8, 9]

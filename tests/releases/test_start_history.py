@@ -1,0 +1,36 @@
+"""Earlier releases drop the history of starts. That never makes a healthy directory look like an older copy."""
+
+import asyncio
+import random
+from functools import partial
+
+import pytest
+
+from copycat.testing.simulator import cluster as simulator
+from tests.releases.released import Release
+from tests.releases.simulated import MixedCluster
+
+pytestmark = [pytest.mark.simulation, pytest.mark.long]
+
+
+def test_members_that_change_their_release_at_every_start_are_not_taken_for_copies(
+    old: Release, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(simulator, "SimulatedCluster", partial(MixedCluster, old))
+    chance = random.Random(0)
+
+    async def scenario(cluster: simulator.SimulatedCluster) -> None:
+        await cluster.elected()
+        for _ in range(30):
+            name = chance.choice("abc")
+            if cluster.nodes[name].is_up:
+                cluster.crash(name)
+            else:
+                cluster.start(name)
+            await asyncio.sleep(chance.choice((0.01, 0.3)))
+        cluster.revive(*"abc")
+        await cluster.elected()
+
+    simulator.simulate(scenario, quiet_ms=600_000)
+
+    assert [message for message in caplog.messages if "is an older copy" in message] == []

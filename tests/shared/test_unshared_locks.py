@@ -1,0 +1,123 @@
+"""On a file system that does not share locks, every second opener is refused before it writes any data."""
+
+import asyncio
+import fcntl
+import threading
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import copycat
+from copycat.errors import ClosedError, DirectoryInUseError, NoLeaderError
+from copycat.io.storage import Storage, locks
+from copycat.io.transport.local import LocalTransport
+from copycat.raft.server.server import RaftServer
+from tests.io.transport.support import wait_until
+from tests.raft.server.cluster import Notebook
+
+Opener = Callable[[Path], AbstractAsyncContextManager[Any]]
+
+
+@pytest.fixture
+def unshared(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(fcntl, "flock", lambda *_: None)
+    monkeypatch.setattr(locks, "doubtful_file_system", lambda _path: "nfs4")
+    monkeypatch.setattr(locks, "CHECK_SECONDS", 0.1)
+
+
+def server_of_two(directory: Path) -> RaftServer:
+    members = "a=127.0.0.1:5001,b=127.0.0.1:5002"
+    return RaftServer("a", members, machine=Notebook, storage=Storage(directory), transport=LocalTransport())
+
+
+@asynccontextmanager
+async def waiting_server(directory: Path) -> AsyncIterator[None]:
+    """A member whose cluster has not formed."""
+    server = server_of_two(directory)
+    try:
+        with suppress(NoLeaderError):
+            await server.open(0)
+        yield
+    finally:
+        await server.close()
+
+
+@asynccontextmanager
+async def offline_tool(directory: Path) -> AsyncIterator[None]:
+    """The lock as `copycat restore` and `copycat server --renew` take it."""
+    storage = Storage(directory)
+    try:
+        await asyncio.to_thread(storage.lock)
+        yield
+    finally:
+        storage.close()
+
+
+OPENERS: dict[str, Opener] = {
+    "open": copycat.open,
+    "shared": lambda directory: copycat.open(directory, shared=True),
+    "server": waiting_server,
+    "tool": offline_tool,
+}
+
+
+@pytest.mark.usefixtures("unshared")
+@pytest.mark.parametrize("first", OPENERS)
+async def test_later_openers_are_refused_before_they_open_any_data(
+    tmp_path: Path, first: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with OPENERS[first](tmp_path):
+        text = (tmp_path / "lock").read_text()
+        opened: list[Storage] = []
+        monkeypatch.setattr(Storage, "open_metadata", opened.append)
+        for second, opener in OPENERS.items():
+            if first == second == "shared":
+                continue  # it connects to the first
+            with pytest.raises(DirectoryInUseError, match="nfs4 keeps locks to itself"):
+                async with opener(tmp_path):
+                    pass
+        assert opened == []
+        assert (tmp_path / "lock").read_text() == text
+
+
+@pytest.mark.usefixtures("unshared")
+async def test_the_event_loop_runs_during_the_wait_and_the_server_can_be_closed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(locks, "CHECK_SECONDS", 3600)
+    server = server_of_two(tmp_path)
+    opening = asyncio.create_task(server.open())
+    await wait_until((tmp_path / "lock").exists)
+
+    await server.close()
+
+    with pytest.raises(ClosedError):
+        await opening
+    assert [path.name for path in tmp_path.iterdir()] == ["lock"]
+
+
+def test_a_series_of_newcomers_does_not_displace_the_first(tmp_path: Path) -> None:
+    storage = Storage(tmp_path)
+    storage.lock()
+    text = (tmp_path / "lock").read_text()
+    for _ in range(locks.LOOKS_OF_A_NEWCOMER):
+        storage.check_place()
+    for pid in range(3):
+        (tmp_path / "lock").write_text(f"pid {pid} (far), started today\n")
+        storage.check_place()
+        assert (tmp_path / "lock").read_text() == text
+    storage.close()
+
+
+def test_a_local_file_system_needs_no_wait_and_no_thread(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(locks, "doubtful_file_system", lambda _path: None)
+    monkeypatch.setattr(locks, "CHECK_SECONDS", 3600)
+    storage = Storage(tmp_path)
+
+    storage.lock()
+
+    assert "copycat-lock" not in [thread.name for thread in threading.enumerate()]
+    storage.close()
