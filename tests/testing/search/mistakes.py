@@ -132,9 +132,9 @@ DIRECTORIES = (
     ),
     _new(
         "A first member with a new disk stays a cluster of its own",
-        "server.identity",
-        "if self._is_from_former_cluster(hello):",
-        "if not hello.cluster_id:",
+        "server.strays",
+        "elif _is_from_former_cluster(identity, hello):",
+        "elif not hello.member_id:",
         "two clusters accept writes under one name",
     ),
     _new(
@@ -227,7 +227,9 @@ def _find_all(grounds: list[str]) -> None:
     searches = [(each, ("core", "writes", "change", "growth"), "") for each in (*CORE, *in_core)]
     for each in DIRECTORIES:  # what is found where `also` is taken out, too, may be a consequence of that alone
         workload = "change" if each.module.endswith("leader") else "growth"
-        searches.append((each, ("members", workload), "empty" if each.module.endswith("identity") else "old,away"))
+        searches.append(
+            (each, ("members", workload), "empty" if each.module.endswith(("identity", "strays")) else "old,away")
+        )
     for canary, where, kinds in searches:
         if grounds and where[0] not in grounds:
             continue

@@ -1,0 +1,218 @@
+"""One stray machine never halts a working cluster of several members. A cluster that still works is no stray.
+
+Source: protocol §2.3.
+"""
+
+import asyncio
+
+import pytest
+
+from copycat.errors import ForeignDirectoryError
+from copycat.raft.protocol.members import Change
+from copycat.testing.simulator.cluster import SimulatedCluster, simulate
+from tests.raft.server.test_membership import Growing
+
+pytestmark = pytest.mark.simulation
+
+UNOBSERVED = {"observer": None}  # these clusters have two histories on purpose
+
+
+async def grow(cluster: SimulatedCluster, names: str, *, vote: bool = True) -> None:
+    for name in names:
+        cluster.join(name, vote=vote)
+        await asyncio.sleep(3)
+
+
+async def change(cluster: SimulatedCluster, what: Change, names: str) -> None:
+    for name in names:
+        cluster.membership.attempt(what, name)
+        await asyncio.sleep(3)
+
+
+async def set_up_anew(cluster: SimulatedCluster, founders: str) -> None:
+    """Stop every member, and form a new cluster of the founders with empty directories."""
+    cluster.crash(*cluster.nodes)
+    for name in founders:
+        cluster.renew(name)
+    cluster.start(*founders)
+    await cluster.elected()
+
+
+def assert_works(cluster: SimulatedCluster, names: str) -> None:
+    """Check that these members run, have their votes, and have a leader that hears a quorum."""
+    statuses = [server.status() for name in names if (server := cluster.nodes[name].server) is not None]
+    assert [cluster.nodes[name].failure for name in names] == [None] * len(names)
+    assert sorted(each.role for each in statuses) == ["follower"] * (len(names) - 1) + ["leader"]
+    assert [each.why_not_ready for each in statuses] == [None] * len(names)
+
+
+@pytest.mark.parametrize(
+    ("founders", "joined", "strays"),
+    [("abc", "d", "d"), ("abc", "de", "de"), ("ab", "cde", "c"), ("ab", "cde", "cd")],
+)
+def test_members_of_a_former_cluster_without_a_quorum_are_refused(
+    founders: str, joined: str, strays: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        await grow(cluster, joined)
+        await set_up_anew(cluster, founders)
+
+        cluster.start(*strays)
+        await asyncio.sleep(12)
+        warnings = [each for each in caplog.messages if each.startswith("a stray member is refused")]
+        assert len(warnings) == len(founders) * len(strays)
+        cluster.crash(*founders)
+        cluster.start(*founders)
+        await asyncio.sleep(5)
+
+        assert_works(cluster, founders)
+
+    simulate(scenario, members=len(founders), options=UNOBSERVED)
+
+
+def test_the_only_voter_of_a_former_cluster_is_a_single_stray() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        await grow(cluster, "c")
+        await change(cluster, Change.DEMOTE, "ab")
+        await set_up_anew(cluster, "ab")
+
+        cluster.start("c")
+        await asyncio.sleep(5)
+
+        assert_works(cluster, "ab")
+
+    simulate(scenario, members=2, options=UNOBSERVED)
+
+
+def test_a_new_cluster_halts_when_a_quorum_of_the_former_voters_calls_however_many_learners_are_missing() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        await grow(cluster, "cd")
+        await change(cluster, Change.DEMOTE, "ab")
+        await set_up_anew(cluster, "ab")
+
+        cluster.start("c", "d")
+        await asyncio.sleep(5)
+
+        for name in "ab":
+            assert isinstance(cluster.nodes[name].failure, ForeignDirectoryError)
+            assert "To keep the new one, stop the members" in str(cluster.nodes[name].failure)
+        cluster.problems.clear()
+
+    simulate(scenario, members=2, options=UNOBSERVED)
+
+
+def test_strays_that_run_one_after_another_do_not_add_up_to_a_quorum() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        await grow(cluster, "cde")
+        await set_up_anew(cluster, "ab")
+
+        for name in "cde":
+            cluster.start(name)
+            await asyncio.sleep(6)
+            cluster.crash(name)
+            await asyncio.sleep(6)
+
+        assert_works(cluster, "ab")
+
+    simulate(scenario, members=2, options=UNOBSERVED)
+
+
+async def fork(cluster: SimulatedCluster, joining: str, *, vote: bool = True) -> None:
+    """Let members join a copy of the cluster. Then stop the copy, and continue with the original."""
+    founders = [*cluster.nodes]
+    cluster.crash(*founders)
+    originals = {name: cluster.nodes[name].copy() for name in founders}
+    for _ in range(3):  # so that the copy knows later starts than the original ever has
+        cluster.crash(*founders)
+        cluster.start(*founders)
+        await cluster.elected()
+    await grow(cluster, joining, vote=vote)
+    cluster.crash(*joining)
+    for name, files in originals.items():
+        cluster.put_back(name, files)
+    cluster.start(*founders)
+    await cluster.elected()
+    await asyncio.sleep(1)
+
+
+@pytest.mark.parametrize("vote", [True, False], ids=["voter", "learner"])
+@pytest.mark.parametrize("event", ["nothing", "an election", "a rolling restart"])
+def test_a_member_that_joined_a_copy_of_the_cluster_is_refused(event: str, vote: bool) -> None:
+    """It knows later starts of all members, so its hello says that they all run on older copies."""
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        await fork(cluster, "d", vote=vote)
+
+        cluster.start("d")
+        await asyncio.sleep(5)
+        if event == "an election":
+            resume = cluster.pause(cluster.leader())
+            await asyncio.sleep(4)
+            resume()
+        elif event == "a rolling restart":
+            for name in "abc":
+                cluster.crash(name)
+                mend = cluster.partition([name], "abc".replace(name, ""), refusing=True)  # the stray calls first
+                cluster.start(name)
+                await asyncio.sleep(1.5)
+                mend()
+                await asyncio.sleep(6)
+        await asyncio.sleep(3)
+
+        assert_works(cluster, "abc")
+
+    simulate(scenario, options=UNOBSERVED)
+
+
+def test_older_copies_stop_working_when_a_quorum_that_has_joined_since_calls() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        await fork(cluster, "cde")
+        leader = cluster.leader()
+
+        cluster.start(*"cde")
+        await asyncio.sleep(5)
+
+        server = cluster.nodes[leader].server
+        assert server is not None
+        assert server.status().role != "leader"
+        cluster.problems.clear()  # the copies may halt
+
+    simulate(scenario, members=2, options=UNOBSERVED)
+
+
+def test_a_machine_that_says_that_the_others_were_removed_is_refused_while_they_work() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        cluster.crash("a", "b", "c")
+        originals = {name: cluster.nodes[name].copy() for name in "ab"}
+        cluster.start("a", "b", "c")
+        await cluster.elected()
+        await change(cluster, Change.REMOVE, "ab")
+        cluster.crash("c")
+        for name, files in originals.items():
+            cluster.put_back(name, files)
+            cluster.nodes[name].has_left = False
+        cluster.start("a", "b")
+        await cluster.elected()
+        await asyncio.sleep(1)
+
+        cluster.start("c")
+        await asyncio.sleep(10)
+
+        assert_works(cluster, "ab")
+
+    simulate(scenario, options=UNOBSERVED)
+
+
+async def test_a_member_starts_although_another_cluster_has_the_address_by_which_it_joined() -> None:
+    async with Growing() as cluster:
+        founder, joiner = cluster.members["a"], cluster.members["d"]
+        await cluster.new_server("d", members=[founder, joiner], join=True).open()
+        await cluster.servers["a"].leave()
+        await cluster.level("b", "c", "d")
+        await cluster.stop("a", "d")
+        del cluster.disks["a"]
+        await cluster.new_server("a", members=[founder]).open()
+
+        server = await cluster.new_server("d", members=[founder, joiner], join=True).open()
+
+        assert server.status().cluster_id == cluster.status("b").cluster_id
