@@ -1,0 +1,190 @@
+"""No query, backup or administrative command halts a member: its client would go on to halt each next leader.
+
+Source: protocol §5.7; docs/how-to/runbooks.md.
+"""
+
+import asyncio
+import errno
+from collections.abc import Iterable
+from typing import Any, ClassVar
+
+import pytest
+
+from copycat.errors import ApplicationError, ConfigurationError, StorageError
+from copycat.io.transport.transport import Transport
+from copycat.raft.client.backup import fetch_backup
+from copycat.raft.inquiry import administer, change_members
+from copycat.raft.protocol.members import Change, ChangeRequest, Configuration
+from copycat.raft.protocol.rights import Act
+from copycat.raft.protocol.status import AccessRequest
+from copycat.raft.protocol.wire import HEADER_BATCH, Tag, encode_msgpack
+from copycat.raft.server import driver
+from copycat.raft.server.membership import changed
+from copycat.resource import StateMachine, command, query
+from copycat.testing.simulator.cluster import SimulatedCluster, simulate
+from copycat.testing.simulator.disk import FaultyDisk
+from tests.raft.server.caller import batch, call
+from tests.raft.server.cluster import Cluster
+
+pytestmark = pytest.mark.simulation
+
+
+class Fragile(StateMachine, name="test.fragile"):
+    """A state machine that raises whenever its state is read, once a client has named an error."""
+
+    ERRORS: ClassVar[dict[str, Exception]] = {
+        "recursion": RecursionError("too deep"),
+        "memory": MemoryError("too large"),
+        "import": ImportError("not installed"),
+        "system": OSError(errno.EIO, "a file of its own"),
+        "ordinary": ValueError("cannot be encoded"),
+    }
+
+    def __init__(self) -> None:
+        self.error = ""
+
+    @command
+    def spoil(self, error: str) -> None:
+        self.error = error
+
+    @query
+    def read(self) -> str:
+        return self._read()
+
+    @query
+    def ping(self) -> str:
+        return "pong"
+
+    def snapshot(self) -> list[Any]:
+        return [self._read()]
+
+    def restore(self, parts: Iterable[Any]) -> None:
+        (self.error,) = parts
+
+    def __len__(self) -> int:
+        return len(self._read())
+
+    def _read(self) -> str:
+        if self.error:
+            raise self.ERRORS[self.error].with_traceback(None)
+        return self.error
+
+
+async def spoiled(cluster: SimulatedCluster, error: str) -> Any:
+    resource = await (await cluster.client("client", timeout=10)).create("fragile", Fragile)
+    await resource.spoil(error)
+    return resource
+
+
+def transport_of(cluster: SimulatedCluster) -> Transport:
+    return cluster._transports["client"]
+
+
+@pytest.mark.parametrize("error", Fragile.ERRORS)
+def test_whatever_a_query_raises_is_its_result(error: str) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        resource = await spoiled(cluster, error)
+
+        failed, other = await asyncio.gather(resource.read(), resource.ping(), return_exceptions=True)
+
+        assert isinstance(failed, ApplicationError)
+        assert str(Fragile.ERRORS[error]) in str(failed)
+        assert other == "pong"
+
+    simulate(scenario, resources=[Fragile], options={"observer": None})
+
+
+@pytest.mark.parametrize("error", Fragile.ERRORS)
+def test_a_backup_of_a_state_that_cannot_be_taken_fails_and_a_later_snapshot_succeeds(error: str) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        resource = await spoiled(cluster, error)
+        addresses = [member.address for member in cluster.members]
+
+        with pytest.raises(StorageError, match=r"resource 'fragile' .* cannot be put into a snapshot"):
+            await fetch_backup(transport_of(cluster), addresses, "backup", disk=FaultyDisk())
+
+        await resource.spoil("")
+        leader = cluster.nodes[cluster.leader()].server
+        assert leader is not None
+        assert await leader.take_snapshot()
+
+    simulate(scenario, resources=[Fragile], options={"observer": None})
+
+
+@pytest.mark.parametrize("error", Fragile.ERRORS)
+def test_a_state_check_leaves_out_a_state_that_cannot_be_taken(error: str) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        await spoiled(cluster, error)
+        servers = [node.server for node in cluster.nodes.values() if node.server is not None]
+        index = max(server.status().applied_index for server in servers)
+
+        await cluster.until(lambda: all(each.status().checked_index > index for each in servers), 10, "a state check")
+
+    simulate(scenario, resources=[Fragile], options={"observer": None, "check_interval": 1})
+
+
+@pytest.mark.parametrize("error", Fragile.ERRORS)
+def test_a_quota_leaves_out_a_state_that_cannot_be_counted(error: str) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        resource = await spoiled(cluster, error)
+        addresses = [member.endpoint for member in cluster.members]
+
+        quota = AccessRequest(Act.QUOTA, ["path", "fragile", 1000, 100_000, 0, 0])
+        await administer(transport_of(cluster), addresses, quota, 10)
+        await asyncio.sleep(3)
+
+        await resource.spoil("")
+        assert await resource.read() == ""
+
+    simulate(scenario, resources=[Fragile], options={"observer": None})
+
+
+@pytest.mark.parametrize(
+    ("member", "incarnation_bytes"),
+    [
+        ("d=[[]]:1", 16),
+        ("d=[[[]]]:1", 16),
+        (f"d={'h' * 1_100_000}:1", 16),
+        (f"d=h:{'1' * 5000}", 16),
+        ("d=h:1", 1 << 20),
+    ],
+    ids=["empty when read again", "another when read again", "long host", "long port", "long incarnation"],
+)
+def test_a_member_that_the_others_could_not_store_is_not_added(member: str, incarnation_bytes: int) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        await cluster.client("client")
+        server = cluster.nodes["a"].server
+        assert server is not None
+        asked = ChangeRequest(Change.ADD, member, bytes(incarnation_bytes), server.identity.levels)
+
+        with pytest.raises(ConfigurationError, match=r"no usable address|give a shorter id or address"):
+            await change_members(transport_of(cluster), [each.endpoint for each in cluster.members], asked, 10)
+
+    simulate(scenario)
+
+
+def test_the_list_of_members_cannot_outgrow_the_metadata() -> None:
+    learners = [f"m{number}={'h' * 250}:{number}" for number in range(1, 600)]
+    configuration = Configuration(cluster_id=bytes(16), members=["a=host:1"], passive=learners)
+
+    with pytest.raises(ConfigurationError, match="remove members first"):
+        changed(configuration, ChangeRequest(Change.ADD, "d=host:2", bytes(16)))
+
+
+@pytest.mark.parametrize("operation", [[], [0], [[], 0, 0], [0, 0, {}]], ids=str)
+async def test_a_malformed_command_in_a_slow_block_halts_no_member(
+    operation: list[Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The log names the commands of a slow block, which it decodes once more for that."""
+    monkeypatch.setattr(driver, "SLOW_MS", 0)
+    async with Cluster() as cluster:
+        caller = await call(cluster, await cluster.elected())
+        session, _ = await caller.register()
+
+        caller.send(HEADER_BATCH.pack(Tag.BATCH, session, 1, 0, 1) + encode_msgpack([operation]))
+        await caller.answer(Tag.RESULTS)
+        caller.send(batch(session, 2))
+        await caller.answer(Tag.RESULTS)
+        await cluster.level()
+
+        assert not any(cluster.fatal.values())
