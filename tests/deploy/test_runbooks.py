@@ -1,6 +1,8 @@
 """The runbooks: one for each problem, each of which begins with what not to do."""
 
+import ast
 import re
+from collections.abc import Iterator
 from pathlib import Path
 
 from copycat.raft.server.status import KINDS, RUNBOOKS
@@ -10,6 +12,8 @@ PAGE = ROOT / RUNBOOKS
 OTHERS = [
     "Nothing is wrong, and a program waits",
     "A member does not answer",
+    "Exit status 71",
+    "A stray machine",
     "Majority lost",
     "Member replaced",
     "Restore",
@@ -28,3 +32,67 @@ def test_each_runbook_says_what_not_to_do_before_it_says_what_to_do() -> None:
         name, _, text = runbook.partition("\n")
         first = re.search(r"^\*\*Do not\*\* .+?\n\n(.+)", text, re.MULTILINE | re.DOTALL)
         assert first, f"{name} does not say what not to do, and then what to do"
+
+
+# -- the causes of exit status 71 --------------------------------------------------------------------------------------
+
+PACKAGE = ROOT / "src" / "copycat"
+SERVER = ("raft/server", "raft/core", "raft/machine", "raft/protocol", "io/storage", "resource/manager.py")
+
+HALTING = {"ForeignDirectoryError", "RecordVersionError", "DivergenceError", "MissingTypeError", "MissingCommandError"}
+"""Errors that exist to end a server. An InvariantError is a bug, unless it blames a newer release."""
+
+FAILING = {"driver", "disk", "membership", "server", "snapshots", "state_checks"}
+"""The modules of `raft/server` that can halt a member directly. The table has their causes."""
+
+
+def listed_messages() -> list[str]:
+    """Return the parts of messages that the table of causes quotes."""
+    table = PAGE.read_text(encoding="utf-8").split("\n## Exit status 71\n")[1].split("\n## ")[0]
+    cells = [row.split(" | ")[1] for row in table.splitlines() if row.startswith("| ")]
+    return [quoted for cell in cells for quoted in re.findall(r"`([^`]+)`", cell) if not quoted.endswith("Error")]
+
+
+def server_modules() -> Iterator[tuple[Path, ast.Module]]:
+    for part in SERVER:
+        for path in [PACKAGE / part] if part.endswith(".py") else sorted((PACKAGE / part).glob("*.py")):
+            yield path, ast.parse(path.read_text(encoding="utf-8"))
+
+
+def text_in(node: ast.AST) -> str:
+    """Return the string constants below a node, with a gap for whatever is between them."""
+    constants = (each.value for each in ast.walk(node) if isinstance(each, ast.Constant))
+    return "…".join(each for each in constants if isinstance(each, str))
+
+
+def test_the_table_has_the_message_of_every_error_that_halts_a_member() -> None:
+    listed = listed_messages()
+    missing = []
+    for path, module in server_modules():
+        for node in ast.walk(module):
+            if not isinstance(node, ast.Call) or not isinstance(node.func, ast.Name):
+                continue
+            text = text_in(node)
+            is_halting = node.func.id in HALTING or (node.func.id == "InvariantError" and "newer" in text)
+            has_own_words = re.search(r"\w+ \w+", text)  # others pass on a message that is made elsewhere
+            if is_halting and has_own_words and not any(each in text for each in listed):
+                missing.append(f"{path.name}:{node.lineno}")
+
+    assert missing == [], "add the cause to the table, and make sure that it cannot halt a working cluster"
+
+
+def test_every_message_in_the_table_is_one_that_a_server_has() -> None:
+    source = "…".join(text_in(module) for _, module in server_modules())
+
+    assert [each for each in listed_messages() if each not in source] == []
+
+
+def test_no_other_module_halts_a_member() -> None:
+    found = {
+        path.stem
+        for path, module in server_modules()
+        for node in ast.walk(module)
+        if isinstance(node, ast.Attribute) and node.attr in ("fail", "_fail")
+    }
+
+    assert found == FAILING, "add the new causes to the table"

@@ -75,6 +75,8 @@ def test_a_browser_gets_a_runbook_as_a_page_whose_links_lead_to_others() -> None
             assert "](" not in told.text
         text = (await watcher.ask("/runbooks/no_leader", headers=accept)).text
         assert '<a href="majority-lost">majority lost</a>' in text
+        causes = (await watcher.ask("/runbooks/exit-status-71", headers=accept)).text
+        assert "<b>The member was removed</b></p><ul><li><i>Message</i> – <code>was removed" in causes
         replaced = (await watcher.ask("/runbooks/member-replaced", headers=accept)).text
         assert f"export COPYCAT_MEMBERS={cluster.members[0].address}," in replaced
 

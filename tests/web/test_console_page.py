@@ -259,7 +259,7 @@ def test_a_stuck_lock_is_passed_on_by_keyboard_alone(site: Site, browser: Browse
     assert browser.complaints() == []
 
 
-@pytest.mark.parametrize("name", [*KINDS, *filter(None, RUNBOOKS.values())])
+@pytest.mark.parametrize("name", [*KINDS, *filter(None, RUNBOOKS.values()), "exit-status-71"])
 def test_the_page_shows_the_runbook_of_every_problem(site: Site, browser: Browser, name: str) -> None:
     if not browser.run("return typeof showRunbook === 'function'"):
         browser.open(site.url)

@@ -22,8 +22,18 @@ function spans(text) {
   return [...nodes, text.slice(end)];
 }
 
+// Each row is a list under its first cell, because a phone is too narrow for the columns.
+function tableRows(block) {
+  const [[, ...headings], , ...rows] = block.split("\n").map(line => line.slice(2, -2).split(" | "));
+  return rows.flatMap(([first, ...cells]) => [
+    el("p", {}, el("b", {}, spans(first))),
+    el("ul", {}, cells.map((cell, at) => el("li", {}, [el("i", {}, headings[at]), " – ", ...spans(cell)]))),
+  ]);
+}
+
 function blocks(markdown) {
-  return markdown.trim().split(/\n{2,}/).map(block => {
+  return markdown.trim().split(/\n{2,}/).flatMap(block => {
+    if (block.startsWith("|")) return tableRows(block);
     const [list, first] = /^(\d+\.|-) /.exec(block) || [];
     if (block.startsWith("```")) return el("pre", {}, el("code", {}, block.replace(/^```\w*\n|\n```$/g, "")));
     const text = part => spans(part.replace(/\n\s*/g, " "));

@@ -64,14 +64,26 @@ def as_page(name: str, addresses: str = "") -> str:
 
 
 def _block(text: str) -> str:
-    """One paragraph, list or program."""
+    """One paragraph, list, table or program."""
     if text.startswith("```"):
         return f"<pre><code>{escape(text.strip('`').strip())}</code></pre>"
+    if text.startswith("|"):
+        return _table(text)
     if not _ITEM.match(text):
         return f"<p>{_spans(text)}</p>"
     kind = "ul" if text.startswith("-") else "ol"
     items = "".join(f"<li>{_spans(item)}</li>" for item in _ITEM.split(text)[1:])
     return f"<{kind}>{items}</{kind}>"
+
+
+def _table(text: str) -> str:
+    """Show each row as a list under its first cell, because a phone is too narrow for the columns."""
+    (_, *headings), _, *rows = (line.strip("| ").split(" | ") for line in text.splitlines())
+    parts = []
+    for first, *cells in rows:
+        items = (f"<li><i>{_spans(name)}</i> – {_spans(cell)}</li>" for name, cell in zip(headings, cells, strict=True))
+        parts.append(f"<p><b>{_spans(first)}</b></p><ul>{''.join(items)}</ul>")
+    return "".join(parts)
 
 
 def _spans(text: str) -> str:
