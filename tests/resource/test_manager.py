@@ -320,6 +320,7 @@ async def test_what_says_that_the_member_is_unwell_halts_it(
     await cc.create("a", Counter)
     session = replicas.replicas[0].executor.sessions.get(2)
     assert session is not None
+    replicas.replicas[0].executor.context.applying = True  # as while a block is applied
 
     for others in ([], [[3, 1, 1, 1]]):
         with pytest.raises(type(error), match="unwell"):

@@ -313,14 +313,14 @@ def test_a_part_that_cannot_be_encoded_names_the_machine() -> None:
     assert refusal(Strange).startswith(message)
 
 
-def test_what_says_that_the_process_is_unwell_stays_what_it_is() -> None:
+def test_a_snapshot_that_runs_out_of_memory_fails_like_any_other() -> None:
     def no_memory() -> list[Any]:
         raise MemoryError
 
     class Unwell(Own):
         parts = staticmethod(no_memory)
 
-    with pytest.raises(MemoryError):
+    with pytest.raises(SnapshotError, match="cannot be put into a snapshot: MemoryError"):
         capture(log_of(Unwell).make().executor)
 
 

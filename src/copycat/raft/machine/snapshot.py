@@ -266,7 +266,7 @@ def _timer_records(
         try:
             arguments = codec.encode_state(list(timer.arguments))
         except Exception as error:
-            raise _named(error, f"a timer of {hosts[target].where}", "put into a snapshot") from error
+            raise _not_taken(error, f"a timer of {hosts[target].where}") from error
         yield [Kind.TIMER, sequence, target, timer.method, due, timer.interval_ms, arguments]
 
 
@@ -274,7 +274,7 @@ def _machine_view(host: MachineHost, looking: Steps[Iterator[Part]]) -> Steps[It
     try:
         parts = yield from looking
     except Exception as error:
-        raise _named(error, host.where, "put into a snapshot") from error
+        raise _not_taken(error, host.where) from error
     head = [Kind.MACHINE, host.target, host.machine.type_name, host.version]
     return chain([head], _part_records(parts, host.where), [[Kind.END]])
 
@@ -297,7 +297,15 @@ def _part_records(parts: Iterator[Part], where: str) -> Iterator[list[Any]]:
         for part in parts:
             yield NOT_YET if part is None else [Kind.PART, part]
     except Exception as error:
-        raise _named(error, where, "put into a snapshot") from error
+        raise _not_taken(error, where) from error
+
+
+def _not_taken(error: Exception, where: str) -> SnapshotError:
+    """Name the resource whose state cannot be taken.
+
+    Taking a state changes nothing, so no error of it halts the member: a backup or a state check would halt them all.
+    """
+    return SnapshotError(f"{where} cannot be put into a snapshot: {str(error) or repr(error)}")
 
 
 # -- going on from one -------------------------------------------------------------------------------------------------
@@ -372,7 +380,7 @@ def _restore_machine(executor: LogExecutor, left: Iterator[list[Any]]) -> None:
     try:
         host.restore(_parts(left))
     except Exception as error:
-        raise _named(error, host.where, "restored from a snapshot") from error
+        raise _not_restored(error, host.where) from error
 
 
 def _parts(left: Iterator[list[Any]]) -> Iterator[bytes]:
@@ -405,8 +413,8 @@ def _fields(record: list[Any], kind: Kind) -> list[Any]:
     return record[1:]
 
 
-def _named(error: Exception, where: str, done: str) -> Exception:
+def _not_restored(error: Exception, where: str) -> Exception:
     """The error, with the name of the resource; errors that concern this process stay as they are."""
     if isinstance(error, InvariantError | CorruptionError) or concerns_process(error):
         return error
-    return SnapshotError(f"{where} cannot be {done}: {str(error) or repr(error)}")
+    return SnapshotError(f"{where} cannot be restored from a snapshot: {str(error) or repr(error)}")

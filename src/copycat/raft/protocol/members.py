@@ -132,6 +132,7 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     incarnations: of the cluster's members; until it has formed, of those that the sender hears, and its own.
     would_form: until then, the id of the cluster that the sender is ready to form; empty while it knows none.
     members: the ids this member was started with, sorted; compared while forming.
+    learners: those of `members` that have no vote. Releases before 0.10 do not tell.
     removed: the receiver, if it has left the cluster. Earlier releases name all that have left.
     list_index: that of the log's entry with the list of members that the sender goes by; -1 for none, or not told.
     versions: lowest and highest protocol version spoken.
@@ -162,6 +163,7 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     removed: tuple[str, ...] = ()
     list_index: int = -1
     members: tuple[str, ...] = ()
+    learners: tuple[str, ...] = ()
     types: tuple[tuple[str, int], ...] = ()
     begins_with: bytes = b""
     lives: dict[str, MemberStart] = {}

@@ -208,6 +208,7 @@ class Identity(Struct, kw_only=True):
             removed=(to,) if to in self.removed else (),
             list_index=raft.membership.index if raft is not None else -1,
             members=self.ids,
+            learners=tuple(sorted(self.passive)),
             begins_with=self.begins_with,
             types=self.types,
             levels=self.levels,
@@ -409,14 +410,6 @@ class Identity(Struct, kw_only=True):
                 "directory and another id, as by copycat server --renew"
             )
         if hello.cluster_id and hello.cluster_id != self.cluster_id:
-            if self._is_from_former_cluster(hello):
-                name, cluster = self.member.id, hello.cluster_id.hex()[:8]
-                raise ForeignDirectoryError(
-                    f"{name}'s directory is new, and began a cluster of its own, but cluster {cluster} of "
-                    f"{hello.member_id} knows another {name}: remove {name} there, then join under a new id with an "
-                    f"empty directory. If the new cluster is to stay, stop {hello.member_id} for good, then start "
-                    f"{name} again"
-                )
             raise HandshakeError(
                 f"{hello.member_id} belongs to cluster {hello.cluster_id.hex()[:8]}, {self.member.id} to cluster "
                 f"{self.cluster_name}: check addresses and data directories"
@@ -454,19 +447,6 @@ class Identity(Struct, kw_only=True):
                 f"{name}'s directory is an older copy, from before {hello.member_id} joined cluster "
                 f"{self.cluster_name}: remove {name} there, then join under a new id with an empty directory"
             )
-
-    def _is_from_former_cluster(self, hello: Hello) -> bool:
-        """Whether every member of this cluster belonged to that of the caller, with an earlier directory.
-
-        The first members of a cluster that has grown may be started with arguments that name no later one. If their
-        disks are new, they form a cluster of their own. After a restore, an operator has decided that they do.
-        """
-        former = hello.incarnations
-        return (
-            not self.begins_with
-            and hello.member_id not in self.incarnations
-            and all(former.get(name, mark) != mark for name, mark in self.incarnations.items())
-        )
 
     def _adopt(self, hello: Hello) -> None:
         known = hello.incarnations.get(self.member.id)

@@ -50,6 +50,7 @@ from copycat.raft.server.clients import ClientRequests
 from copycat.raft.server.connections import ClientConnection, MemberConnections
 from copycat.raft.server.identity import Identity
 from copycat.raft.server.membership import check_belongs
+from copycat.raft.server.strays import Strays
 from copycat.util.address import Address
 
 if TYPE_CHECKING:
@@ -153,6 +154,7 @@ class IncomingFrames:
         # Drawn at random, so that an answer meant for an earlier start of this server reaches no client.
         self._route = random.getrandbits(62)
         self._members = MemberConnections()
+        self._strays = Strays(now_ms)
         self._now_ms = now_ms
         self._clients: dict[Connection, ClientConnection] = {}
         self._unaware: set[Connection] = set()  # of clients whose hello was answered before there was a cluster
@@ -213,6 +215,7 @@ class IncomingFrames:
         """Take in another member's hello, over whichever connection it came. Raises HandshakeError."""
         server, identity = self._server, self._server.identity
         try:
+            self._strays.screen(identity, hello)
             formed = identity.hear(hello)
         except ForeignDirectoryError as error:
             server.refused_for_good(error)
@@ -224,7 +227,7 @@ class IncomingFrames:
         self._members.check_only_one(hello, identity.starts.get(hello.member_id), self._now_ms())
         if identity.may_be_overlooked:
             server.links.peers.redial(identity.started_since(hello))
-        if identity.note_starts(hello):
+        if hello.member_id in identity.ids and identity.note_starts(hello):  # a stray's claims must not spread
             server.links.own_membership.save_starts()
             self._members.hang_up_on_earlier(identity.starts)
         if identity.note_place(hello):
@@ -426,6 +429,8 @@ def why_outdated(identity: Identity, raft: Raft, hello: Hello) -> str | None:
     latest = hello.lives.get(name)
     if latest is not None and latest.supersedes(identity.starts[name]):
         return f"{hello.member_id} knows of a later start of {name}"
+    if (forgotten := identity.forgotten_start(hello)) is not None:
+        return f"{hello.member_id} knows of a later start of {name}, number {forgotten.number}"
     acknowledged = hello.vouched.get(name)
     if acknowledged is None or not has_forgotten(raft, acknowledged):
         return None

@@ -144,6 +144,8 @@ def _names(executor: LogExecutor, blob: bytes) -> list[str]:
     except ProtocolError:
         return []
     for operation in operations:
+        if [*map(type, operation[:3])] != [int, int, int]:
+            continue  # any client can send this, and gets a failure as its result
         host = executor.machines.hosts.get(operation[0])
         if host is not None:
             names.append(f"{host.name_of(operation[2])} on {host.path or host.where!r}")

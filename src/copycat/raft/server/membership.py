@@ -100,12 +100,14 @@ class OwnMembership:
     async def require_same_cluster(self) -> None:
         """If a member that is to join already belongs to a cluster, make sure that it is the same one.
 
-        The arguments of a start stay the same while members come and go, so all that they name may have left. If none
-        of those is a member now, they are asked for their cluster. Raises: ForeignDirectoryError.
+        The arguments of a start stay the same while members come and go, so all that they name may have left, and
+        another cluster may have their addresses. They are asked for their cluster only if none of them ever was a
+        member. Raises: ForeignDirectoryError.
         """
         identity = self._identity
         strangers = [member for member in identity.configured if member.id != self._own_id]
-        if any(member.id in identity.ids for member in strangers):
+        removed = [] if identity.raft is None else decode_configuration(identity.raft.membership.body).removed
+        if any(member.id in (*identity.ids, *removed) for member in strangers):
             return
         for member in strangers:
             cluster_id = (await self._hello_of(member)).cluster_id
@@ -437,12 +439,40 @@ class CatchUpRounds(Struct):
 def changed(configuration: Configuration, asked: ChangeRequest) -> Configuration:
     """The configuration asked for. Raises ConfigurationError."""
     if asked.change == Change.ADD:
-        return configuration.added(Member.parse(asked.member), asked.incarnation)
+        return _with_new_member(configuration, asked)
     if asked.change == Change.PROMOTE:
         return configuration.promoted(asked.member)
     if asked.change == Change.DEMOTE:
         return configuration.demoted(asked.member)
     return configuration.without(asked.member)
+
+
+MEMBER_BYTES_MAX = 512
+"""Of the id, address and incarnation of a new member together. A host name has 253 characters at most."""
+
+CONFIGURATION_BYTES_MAX = 128 << 10
+"""Every member stores the list in its metadata and in the header of each snapshot, which hold 1 MiB."""
+
+
+def _with_new_member(configuration: Configuration, asked: ChangeRequest) -> Configuration:
+    """Add a member, unless the result is a list that members could not store or read, and would halt at.
+
+    Raises:
+        ConfigurationError: The member cannot be added.
+    """
+    if len(asked.member.encode()) + len(asked.incarnation) > MEMBER_BYTES_MAX:
+        raise ConfigurationError(
+            f"member {asked.member!r:.50} takes more than {MEMBER_BYTES_MAX} bytes: give a shorter id or address"
+        )
+    member = Member.parse(asked.member)
+    if Member.parse(str(member)) != member:
+        raise ConfigurationError(f"member {asked.member!r} has no usable address: write it as id=host:port")
+    wanted = configuration.added(member, asked.incarnation)
+    if wanted is not configuration and len(wanted.encode()) > CONFIGURATION_BYTES_MAX:
+        raise ConfigurationError(
+            f"the list of members would take more than {CONFIGURATION_BYTES_MAX} bytes: remove members first"
+        )
+    return wanted
 
 
 def read_change(frame: bytes) -> tuple[int, ChangeRequest]:
