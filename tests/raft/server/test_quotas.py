@@ -91,15 +91,11 @@ async def test_bytes_are_those_that_are_there_and_removing_gives_them_back(clust
     notes = await ann.create("notes", Notes)
     await notes.add("x" * 9000)
     await admin.access.set_quota(path="notes", size_bytes=10_000)
-    while not (await usage(admin, path="notes")).used.size_bytes:
-        pass  # bytes are counted in steps, and a busy host may not take all at once
 
     with pytest.raises(OverloadedError, match="path notes: quota of 10,000 bytes"):
         await notes.add("x" * 2000)
     assert 9000 < (await usage(admin, path="notes")).used.size_bytes < 9100
     await notes.clear()
-    while (await usage(admin, path="notes")).used.size_bytes > 9000:
-        pass
     assert await notes.add("x" * 2000) == 1
 
 

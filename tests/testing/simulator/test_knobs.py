@@ -1,0 +1,83 @@
+"""The knobs that seeds draw reach the product, and leave it as it was."""
+
+import ast
+from dataclasses import replace
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+import copycat
+from copycat_trials.seeds.knobs import KNOBS, Knob, knobs_set, parse_knobs
+from copycat_trials.seeds.run import Settings
+from copycat_trials.seeds.script import Script, ScriptError, parse
+
+PACKAGE = Path(copycat.__file__).parent
+
+
+@cache
+def sources() -> dict[str, str]:
+    paths = PACKAGE.rglob("*.py")
+    return {".".join(path.relative_to(PACKAGE).with_suffix("").parts): path.read_text("utf-8") for path in paths}
+
+
+@pytest.mark.parametrize("knob", KNOBS.values(), ids=KNOBS)
+def test_a_knob_names_every_module_that_reads_its_constant_at_run_time(knob: Knob) -> None:
+    trees = {name: ast.parse(text) for name, text in sources().items() if knob.constant in text}
+    importers = {
+        name
+        for name, tree in trees.items()
+        for node in ast.walk(tree)
+        if isinstance(node, ast.ImportFrom)
+        and node.module == f"copycat.{knob.modules[0]}"
+        and knob.constant in [alias.name for alias in node.names]
+    }
+    functions = [node for name in knob.modules for node in ast.walk(trees[name]) if isinstance(node, ast.FunctionDef)]
+    functions += [node for name in knob.modules for node in ast.walk(trees[name]) if type(node) is ast.AsyncFunctionDef]
+    read = {getattr(node, "id", "") for function in functions for line in function.body for node in ast.walk(line)}
+
+    assert importers == set(knob.modules[1:])
+    assert knob.constant in read
+    assert knob.least < knob.default
+
+
+def test_defaults_return_after_a_run_that_fails() -> None:
+    defaults = [knob.default for knob in KNOBS.values()]
+
+    def run() -> None:
+        with knobs_set(f"{name}={knob.least}" for name, knob in KNOBS.items()):
+            assert [knob.default for knob in KNOBS.values()] == [knob.least for knob in KNOBS.values()]
+            raise KeyError
+
+    with pytest.raises(KeyError):
+        run()
+    assert [knob.default for knob in KNOBS.values()] == defaults
+
+
+def test_seeds_draw_every_knob_at_its_default_near_its_least_value_and_in_between() -> None:
+    drawn = [parse_knobs(Settings.of_seed(seed).knobs) for seed in range(200)]
+
+    for name, knob in KNOBS.items():
+        values = [each[name] for each in drawn if name in each]
+        assert 0 < len(values) < len(drawn), name
+        assert min(values) < 1.1 * knob.least < max(values), name
+
+
+def test_a_script_keeps_the_knobs_and_intervals_of_its_seed() -> None:
+    settings = replace(Settings(), knobs=("passes=1", "scan-seconds=1e-05"), step_seconds=0.002, backup_interval=1.0)
+
+    assert parse(str(Script(seed=1, seconds=5, settings=settings))).settings == settings
+
+
+@pytest.mark.parametrize(
+    ("knob", "why"),
+    [
+        ("volume=11", "there is no knob volume"),
+        ("passes=0", "knob passes takes a number from 1 to 3, not '0'"),
+        ("passes=1.5", "knob passes takes a number"),
+        ("passes", "knob passes takes a number"),
+    ],
+)
+def test_a_script_with_a_bad_knob_is_refused(knob: str, why: str) -> None:
+    with pytest.raises(ScriptError, match=why):
+        parse(f"copycat-simulation/1\nknobs {knob}\n")
