@@ -10,7 +10,7 @@ BIN    := $(VENV)/bin
 STAMP  := $(VENV)/.set-up
 LOG    := $(VENV)/set-up.log
 INSTALL := $(BIN)/python -m pip install --disable-pip-version-check --no-compile
-PATHS  := $(wildcard src tests examples benchmarks) hatch_build.py
+PATHS  := $(wildcard src tests examples benchmarks tools) hatch_build.py
 FRONT  := tests/process tests/cli tests/chaos tests/test_docs.py \
     $(addprefix tests/testing/simulator/test_,links.py nemesis.py schedules.py)
 RANDOM := tests/testing tests/canaries
@@ -24,7 +24,7 @@ unexport PYTHONDONTWRITEBYTECODE  # processes are started a thousand times: what
 
 .DEFAULT_GOAL := help
 .PHONY: help run test test-long lint types contracts pytest parts coverage heart mutants canaries fuzz judges docs release fix bench simulate \
-    chaos calls search versions clean
+    chaos soak calls search versions clean
 
 help:
 	@echo 'make run         the demo (sets up .venv on first use)'
@@ -37,6 +37,7 @@ help:
 	@echo 'make search      every mishap at every step, then every second one (ARGS="core --mishaps 2"; ARGS="--help")'
 	@echo 'make canaries    mistakes made on purpose: does the simulator find each? (ARGS="--only vote"; some minutes)'
 	@echo 'make chaos       real servers and clients, under faults from outside (ARGS="--seconds 60")'
+	@echo 'make soak        an hour on real servers with everything on at once (ARGS="--seconds 60 --scale 0.1")'
 	@echo 'make heart       core, machine and storage:  make mutants    would their tests notice a mistake?'
 	@echo '                 95 % of their branches                      (ARGS="--help")'
 	@echo 'make fuzz        what reads bytes from outside, with atheris (ARGS="--seconds 3600 --only segment")'
@@ -159,6 +160,10 @@ canaries: $(STAMP)
 chaos: $(STAMP)
 	@$(BIN)/copycat chaos $(ARGS)
 
+# Before each release: an hour of load, and some minutes to fill and verify the cluster.
+soak: $(STAMP)
+	@$(BIN)/python -m tools.soak $(ARGS)
+
 # Each system call fails in turn: of a server on its way to the disk, and of processes that share a directory. Half an
 # hour; needs strace and libseccomp.
 calls: $(STAMP)
@@ -166,7 +171,7 @@ calls: $(STAMP)
 
 clean:
 	@rm -rf $(VENV) .set-up.log build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis .fuzz .search .import_linter_cache .coverage htmlcov
-	@find src tests examples benchmarks -name __pycache__ -type d -prune -exec rm -rf {} + 2>/dev/null || true
+	@find src tests examples benchmarks tools -name __pycache__ -type d -prune -exec rm -rf {} + 2>/dev/null || true
 
 # Remade when what it is made from changes. Set-up says one line; its log is printed only when it fails.
 # An older pip needs three times the CPU. Modules are compiled when they are imported, of which most never are.

@@ -1,6 +1,6 @@
 """The verdict on a chaos run: whether the history, or the members, break a promise."""
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from copycat.errors import CopycatError
@@ -8,7 +8,7 @@ from copycat.io.serializer import Serializer
 from copycat.io.storage.inspection import blocks_of, inspect_directory
 from copycat.io.storage.storage import ReadOnlyDisk
 from copycat.raft.offline.replay import replay
-from copycat.resource import ConsistencyLevel
+from copycat.resource import ConsistencyLevel, StateMachine
 from copycat.shipped import machines_for
 from copycat.testing.history import OK, Event, History
 from copycat.testing.state_dump import ReplicaDump, dump_replica, replica_differences
@@ -56,13 +56,19 @@ def _differences(times: Iterable[int]) -> Iterator[int]:
 State = tuple[int, ReplicaDump]  # the chain, which stands for every block up to here; and the state they lead to
 
 
-def compare_members(directories: Mapping[str, Path], index: int) -> Check:
-    """4, 6, 27, 30: all logs are the same up to `index`, which all said to have applied, and lead to the same state."""
+def compare_members(directories: Mapping[str, Path], index: int, machines: Sequence[type[StateMachine]] = ()) -> Check:
+    """4, 6, 27, 30: all logs are the same up to `index`, which all said to have applied, and lead to the same state.
+
+    Args:
+        directories: The data directory of each member.
+        index: The log index at which to compare.
+        machines: The state machines that the members load in addition to the ledger and the shipped ones.
+    """
     states: dict[str, State] = {}
     breaches = []
     for name, directory in directories.items():
         try:
-            states[name] = _state_at(directory, index)
+            states[name] = _state_at(directory, index, machines)
         except CopycatError as error:
             breaches.append(f"{name}: {error}")
     for name, (chain, state) in list(states.items())[1:]:
@@ -76,13 +82,13 @@ def compare_members(directories: Mapping[str, Path], index: int) -> Check:
     return Check(name="members: equal", checked=index, parts=len(states), breaches=tuple(breaches))
 
 
-def _state_at(directory: Path, index: int) -> State:
+def _state_at(directory: Path, index: int, machines: Sequence[type[StateMachine]]) -> State:
     """Return the state that a member which starts with this data has at `index`. Raises CopycatError, also when it is
     not there."""
     disk = ReadOnlyDisk()
     found = inspect_directory(disk, str(directory))
     if found.last_index < index:
         raise CopycatError(f"the log ends at {found.last_index}, and {index} was applied")
-    executor = replay(disk, found, machines_for([LedgerMachine]), Serializer(), index)
+    executor = replay(disk, found, machines_for([LedgerMachine, *machines]), Serializer(), index)
     chain = next((block.chain for block in blocks_of(disk, found, index)), found.base.chain)
     return chain, dump_replica(executor)

@@ -1,0 +1,133 @@
+"""The rules that a soak run must keep, and the ingredients without which it proves nothing."""
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from enum import StrEnum
+
+from tools.soak.plan import Plan
+
+ALARMS = (" CRITICAL ", "is not the majority's", "states differ")
+"""Parts of the log lines with which a member reports that it halts, or that states have diverged."""
+
+SHARE_REQUIRED = 0.2
+"""The share of the planned repetitions that must succeed. Kills and a busy host cost some of them."""
+
+
+class SoakError(Exception):
+    """The run has failed. The message says why."""
+
+
+class Ingredient(StrEnum):
+    """The events that a run counts. Each must happen."""
+
+    MAP_WRITES = "map writes acknowledged"
+    BANK_WRITES = "state machine writes acknowledged"
+    ETCD_WRITES = "etcd writes acknowledged"
+    BACKUPS = "backups"
+    STATE_CHECKS = "state checks"
+    SNAPSHOTS = "snapshots"
+    FOLLOWER_SNAPSHOTS = "snapshots seen on followers"
+    QUOTA_COUNTS = "byte quota readings"
+    QUOTA_REFUSALS = "writes refused by a byte quota"
+    MAP_EXPIRIES = "mass expiries of a map"
+    QUEUE_EXPIRIES = "mass expiries of a queue"
+    QUEUE_ITEMS = "queue items finished"
+    REFUSALS = "unauthorized clients refused"
+    ETCD_REFUSALS = "unauthorized etcd clients refused"
+    LEADER_KILLS = "kills of the leader"
+    FOLLOWER_KILLS = "kills of a follower"
+    CLUSTER_KILLS = "kills of all members"
+    REPLACEMENTS = "members replaced"
+
+
+def missing_ingredients(plan: Plan, counts: Mapping[Ingredient, int]) -> list[str]:
+    """Describe each ingredient that happened too seldom for the duration of the run."""
+    intervals: dict[Ingredient, float] = {
+        Ingredient.MAP_WRITES: 1,
+        Ingredient.BANK_WRITES: 1,
+        Ingredient.ETCD_WRITES: 1,
+        Ingredient.BACKUPS: plan.backup_interval,
+        Ingredient.STATE_CHECKS: plan.check_interval,
+        Ingredient.QUOTA_COUNTS: plan.backup_interval,
+        Ingredient.MAP_EXPIRIES: plan.expiry_interval,
+        Ingredient.QUEUE_EXPIRIES: plan.expiry_interval,
+        Ingredient.LEADER_KILLS: 3 * plan.kill_interval,
+        Ingredient.FOLLOWER_KILLS: 3 * plan.kill_interval,
+        Ingredient.CLUSTER_KILLS: 3 * plan.kill_interval,
+    }
+    missing = []
+    for ingredient in Ingredient:
+        required = max(1, int(SHARE_REQUIRED * plan.seconds / intervals.get(ingredient, plan.seconds)))
+        count = counts.get(ingredient, 0)
+        if count < required:
+            missing.append(f"{ingredient}: {count}, and at least {required} required")
+    return missing
+
+
+def check_log(member: str, lines: Iterable[str]) -> None:
+    """Raise SoakError if a member has logged that it halts, or that states differ."""
+    for line in lines:
+        if any(alarm in line for alarm in ALARMS):
+            raise SoakError(f"member {member} logged: {line.strip()}")
+
+
+class Increments:
+    """The bounds on counters that one client increments, one call at a time.
+
+    A counter is at least the last value that was acknowledged, or a write was lost. It is at most the number of calls
+    that may have been applied, or a write was repeated. A call with an unknown outcome may still be applied later.
+    """
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._lowest: Counter[int] = Counter()
+        self._highest: Counter[int] = Counter()
+
+    def sent(self, key: int) -> None:
+        """Record an increment before it is sent."""
+        self._highest[key] += 1
+
+    def not_applied(self, key: int) -> None:
+        """Record that the last increment certainly had no effect."""
+        self._highest[key] -= 1
+
+    def acknowledged(self, key: int, value: int) -> None:
+        """Record the value that the last increment returned. Raises SoakError if it is impossible."""
+        self._lowest[key] += 1
+        self._check(key, value)
+        self._lowest[key] = value
+
+    def verify(self, values: Mapping[int, int]) -> None:
+        """Raise SoakError unless these can be the values of all counters. A missing counter is 0."""
+        for key in sorted({*self._highest, *values}):
+            self._check(key, values.get(key, 0))
+
+    def _check(self, key: int, value: int) -> None:
+        if value < self._lowest[key]:
+            raise SoakError(
+                f"{self._name}: an acknowledged write was lost: key {key} is {value}, not at least {self._lowest[key]}"
+            )
+        if value > self._highest[key]:
+            raise SoakError(
+                f"{self._name}: a write was repeated, or applied although it was refused: key {key} is {value}, not at "
+                f"most {self._highest[key]}"
+            )
+
+
+class FinishedItems:
+    """The queue items whose completion was acknowledged."""
+
+    def __init__(self) -> None:
+        self.items: set[int] = set()
+
+    def taken(self, item: int) -> None:
+        """Raise SoakError if a worker was given an item that is finished."""
+        if item in self.items:
+            raise SoakError(f"queue: item {item} was handed out again after it was finished")
+
+    def verify(self, completions: Mapping[int, int]) -> None:
+        """Raise SoakError unless the cluster has recorded exactly one completion of each finished item."""
+        for item in sorted(self.items):
+            count = completions.get(item, 0)
+            if count != 1:
+                raise SoakError(f"queue: item {item} was finished {count} times, not once")

@@ -1,0 +1,197 @@
+"""The server processes of a soak run, with TLS and a port for etcd, and a client for that port."""
+
+import asyncio
+import http.client
+import json
+import os
+import re
+import ssl
+from collections import Counter
+from datetime import UTC, datetime
+from pathlib import Path
+from random import Random
+from typing import Any
+
+from cryptography import x509
+
+from copycat.cli.authority import Authority, write_secret
+from copycat.client import CopycatClient
+from copycat.handle import Copycat
+from copycat.io.transport.transport import Role
+from copycat.raft.inquiry import Answers, ask_all
+from copycat.raft.protocol.members import Member
+from copycat.testing.processes import LOOPBACK, free_ports
+from copycat_trials.chaos.servers import ChaosServers
+from copycat_trials.workload.work import CALL_SECONDS
+from tools.soak.bank import Bank
+from tools.soak.checks import SoakError, check_log
+from tools.soak.plan import Plan
+
+ROOT = Path(__file__).parents[2]
+BANK = f"{Bank.__module__}:{Bank.__name__}"
+SPARE = "d"  # the member that replaces another
+
+PATIENCE_SECONDS = 300.0  # for anything that must finish, even on a busy host
+SESSION_SECONDS = 30.0
+ANSWER_SECONDS = 10.0
+POLL_SECONDS = 0.25
+
+
+class Certificates:
+    """A certificate authority, and the files that it issues into a directory."""
+
+    def __init__(self, directory: Path) -> None:
+        directory.mkdir()
+        self._directory = directory
+        self._authority = Authority.new(datetime.now(UTC))
+        self._contexts: dict[str, ssl.SSLContext] = {}
+
+    def file(self, name: str, role: Role = Role.USER) -> str:
+        """Return the PEM file of a user or member. The first call issues it."""
+        file = self._directory / f"{name}.pem"
+        if not file.exists():
+            write_secret(file, self._authority.issue(role, name, datetime.now(UTC), host=LOOPBACK))
+        return str(file)
+
+    def serial(self, user: str) -> str:
+        """Return the serial number of a user's certificate."""
+        return f"{x509.load_pem_x509_certificates(Path(self.file(user)).read_bytes())[0].serial_number:x}"
+
+    def context(self, user: str) -> ssl.SSLContext:
+        """Return the TLS context with which a user calls the port for etcd."""
+        if user not in self._contexts:
+            context = ssl.create_default_context(cafile=self.file(user))
+            context.load_cert_chain(self.file(user))
+            self._contexts[user] = context
+        return self._contexts[user]
+
+
+class SoakCluster(ChaosServers):
+    """The servers of a chaos run, without proxies: those would cost more CPU time than the load.
+
+    Attributes:
+        peak_mib: The peak resident memory of each member, over all its processes. Empty without /proc.
+        snapshots: The number of snapshots that each member has logged.
+    """
+
+    _answer_s = ANSWER_SECONDS
+
+    def __init__(self, directory: Path, size: int, plan: Plan, certificates: Certificates) -> None:
+        directory.mkdir()
+        options = {
+            "--resources": BANK,
+            "--check-interval": plan.check_interval,
+            "--snapshot-log-size": plan.snapshot_log_mib,
+            "--election-timeout": plan.election_timeout_ms,
+        }
+        words = [str(word) for pair in options.items() for word in pair]
+        super().__init__(directory, size, clients=0, random=Random(plan.seed), options=words)
+        self.links.clear()
+        self.certificates = certificates
+        self.peak_mib: dict[str, int] = {}
+        self.snapshots: Counter[str] = Counter()
+        self._spare = Member(SPARE, LOOPBACK, free_ports(1)[0])
+        self._all_addresses = f"{self.addresses},{self._spare}"
+        self._etcd_ports = dict(zip([*self.members, SPARE], free_ports(size + 1), strict=True))
+        self._log_offsets: Counter[str] = Counter()
+
+    def view_of(self, source: str) -> str:
+        return self.addresses
+
+    def command(self, name: str) -> list[str]:
+        file = self.certificates.file(name, Role.MEMBER)
+        etcd = ["--etcd", f"{LOOPBACK}:{self._etcd_ports[name]}", "--etcd-tls", file]
+        return [*super().command(name), "--tls", file, *etcd, *(["--join"] if name == SPARE else [])]
+
+    def environment(self, name: str) -> dict[str, str]:
+        environment = super().environment(name)
+        environment["PYTHONPATH"] = os.pathsep.join(filter(None, [environment.get("PYTHONPATH"), str(ROOT)]))
+        return environment
+
+    async def answers(self) -> Answers:
+        return await ask_all(list(self.members.values()), self._answer_s, self.certificates.file("admin"))
+
+    async def add_spare(self) -> None:
+        """Start a new member, which asks to join."""
+        self.members[SPARE] = self._spare
+        await self.bring_up([SPARE])
+
+    def crash(self, names: list[str]) -> None:
+        """Kill members with SIGKILL. Raises SoakError if a member had failed before, which the kill would hide."""
+        self.inspect()
+        self.take_down(names)
+
+    def inspect(self) -> None:
+        """Record memory and snapshots. Raises SoakError if a member has exited, halted or reported divergence."""
+        for name in self.started:
+            self._measure_memory(name)
+        for name in self.members:
+            lines = self._new_log_lines(name)
+            self.snapshots[name] += sum("took a snapshot" in line for line in lines)
+            check_log(name, lines)
+        self.bury()
+        if self.ended:
+            raise SoakError("; ".join(self.ended))
+
+    def _measure_memory(self, name: str) -> None:
+        try:
+            status = Path(f"/proc/{self.process_id(name)}/status").read_text()
+        except OSError:
+            return
+        if found := re.search(r"VmHWM:\s*(\d+) kB", status):
+            self.peak_mib[name] = max(self.peak_mib.get(name, 0), int(found[1]) // 1024)
+
+    def _new_log_lines(self, name: str) -> list[str]:
+        if not self.log_file(name).exists():
+            return []
+        with self.log_file(name).open("rb") as log:
+            log.seek(self._log_offsets[name])
+            data = log.read()
+        complete = data[: data.rfind(b"\n") + 1]
+        self._log_offsets[name] += len(complete)
+        return complete.decode(errors="replace").splitlines()
+
+    async def wait_until_ready(self) -> str:
+        """Wait until all members vote, follow one leader and serve clients; return the leader."""
+        while True:
+            statuses = (await self.statuses()).values()
+            ready = {each["id"]: each["leader"] for each in statuses if _is_ready(each)}
+            leaders = set(ready.values())
+            if ready.keys() == self.members.keys() and len(leaders) == 1 and leaders <= ready.keys():
+                return str(leaders.pop())
+            await asyncio.sleep(POLL_SECONDS)
+
+    def client_options(self, user: str) -> dict[str, Any]:
+        """Return the options of a user's client. Its addresses include the member that joins later."""
+        return {"members": self._all_addresses, "tls": self.certificates.file(user), "session_timeout": SESSION_SECONDS}
+
+    def client(self, user: str, *, member: Member | None = None, timeout: float | None = CALL_SECONDS) -> Copycat:
+        """Return a user's client, which is not open yet. With `member`, it connects only to that member."""
+        options = self.client_options(user) | ({"members": str(member)} if member else {})
+        return CopycatClient(**options, discover=False, timeout=timeout)
+
+    async def call_etcd(self, member: str, user: str, call: str, request: dict[str, Any]) -> tuple[int, dict[str, Any]]:
+        """Send a request to a member's JSON API for etcd.
+
+        Returns:
+            The HTTP status and the response. The status is 0 if no response arrived, and only 200 has a response.
+        """
+        context = self.certificates.context(user)
+        return await asyncio.to_thread(_post, self._etcd_ports[member], context, f"/v3/{call}", request)
+
+
+def _is_ready(status: Any) -> bool:
+    return status["role"] in ("leader", "follower") and not status["why_not_ready"]
+
+
+def _post(port: int, context: ssl.SSLContext, path: str, request: dict[str, Any]) -> tuple[int, dict[str, Any]]:
+    connection = http.client.HTTPSConnection(LOOPBACK, port, context=context, timeout=ANSWER_SECONDS)
+    try:
+        connection.request("POST", path, json.dumps(request))
+        response = connection.getresponse()
+        body = response.read()
+    except (OSError, http.client.HTTPException):
+        return 0, {}
+    finally:
+        connection.close()
+    return response.status, json.loads(body) if response.status == http.HTTPStatus.OK else {}

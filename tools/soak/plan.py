@@ -1,0 +1,66 @@
+"""The sizes and intervals of a soak run, derived from its duration and scale."""
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """The parameters of a run. Intervals are in seconds; a short run shortens them so that everything still happens.
+
+    Attributes:
+        seconds: The duration of the load, without the time to fill the cluster and to verify it.
+        scale: The factor for all sizes; 1 is 500,000 entries in 3,000 maps.
+        seed: Chooses the keys, and the followers to kill. Timing still differs between runs.
+    """
+
+    seconds: float
+    scale: float
+    seed: int
+
+    @property
+    def entries(self) -> int:
+        return self._scaled(500_000)
+
+    @property
+    def maps(self) -> int:
+        return self._scaled(3_000)
+
+    @property
+    def accounts(self) -> int:
+        return self._scaled(200_000)
+
+    @property
+    def expiring_items(self) -> int:
+        return self._scaled(60_000)
+
+    @property
+    def expiring_entries(self) -> int:
+        return self._scaled(30_000)
+
+    @property
+    def snapshot_log_mib(self) -> int:
+        return self._scaled(32)
+
+    @property
+    def election_timeout_ms(self) -> int:
+        """A large transaction blocks the event loop of a busy host for longer than the default timeout."""
+        return max(500, self._scaled(2_000))
+
+    @property
+    def backup_interval(self) -> float:
+        return min(20.0, self.seconds / 6)
+
+    @property
+    def check_interval(self) -> int:
+        return max(1, round(min(15.0, self.seconds / 12)))
+
+    @property
+    def expiry_interval(self) -> float:
+        return min(120.0, self.seconds / 4)
+
+    @property
+    def kill_interval(self) -> float:
+        return min(90.0, self.seconds / 6)
+
+    def _scaled(self, number: int) -> int:
+        return max(1, round(number * self.scale))

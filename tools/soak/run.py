@@ -1,0 +1,374 @@
+"""The sequence of a soak run: fill a cluster, apply load and kills, then verify the cluster and its last backup."""
+
+import asyncio
+import logging
+import os
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import cycle
+from pathlib import Path
+from random import Random
+
+from copycat.raft.inquiry import change_members, dialling
+from copycat.raft.protocol.members import Change, ChangeRequest
+from copycat.testing.history import read
+from copycat.testing.recorder import Recorder
+from copycat.util.clock import SystemClock
+from copycat_trials.chaos.clients import Job, ProcessGround, site_of
+from copycat_trials.chaos.judge import compare_members
+from copycat_trials.chaos.servers import RESOURCES
+from copycat_trials.workload.work import Check
+from copycat_trials.workload.workload import Workload, judge
+from tools.soak.bank import Bank
+from tools.soak.checks import Ingredient, SoakError, missing_ingredients
+from tools.soak.cluster import BANK, PATIENCE_SECONDS, POLL_SECONDS, SPARE, Certificates, SoakCluster
+from tools.soak.load import APP, Load
+from tools.soak.plan import Plan
+
+_log = logging.getLogger(__name__)
+
+WORKS = ("map", "value", "lock", "ledger", "topic")
+"""The parts of the chaos workload that run, too. Their histories are checked for linearizability and event order."""
+
+PROGRESS_SECONDS = 60.0
+KILLS = (Ingredient.LEADER_KILLS, Ingredient.FOLLOWER_KILLS, Ingredient.CLUSTER_KILLS)
+
+
+@dataclass(slots=True)
+class Report:
+    """The outcome of a run. It has passed if there are no failures."""
+
+    failures: list[str] = field(default_factory=list)
+    counts: dict[Ingredient, int] = field(default_factory=dict)
+    tolerated: dict[str, int] = field(default_factory=dict)
+    checks: list[Check] = field(default_factory=list)
+    peak_mib: dict[str, int] = field(default_factory=dict)
+    seconds: float = 0.0
+    cpu_seconds: float = 0.0
+
+
+class Soak:
+    """One run in an empty directory, which receives the members' data and logs."""
+
+    def __init__(self, directory: Path, plan: Plan) -> None:
+        self._directory = directory
+        self._plan = plan
+        self._clock = SystemClock()
+        self._random = Random(plan.seed)
+        self._certificates = Certificates(directory / "certificates")
+        self._cluster = SoakCluster(directory / "members", 3, plan, self._certificates)
+        self._restored = SoakCluster(directory / "restored", 1, plan, self._certificates)
+        self._load = Load(self._cluster, plan)
+        self._counts = self._load.counts
+        self._report = Report()
+        self._stopping = asyncio.Event()
+        self._fault_lock = asyncio.Lock()  # one fault at a time, so that the cluster recovers between two
+        self._kills = cycle(KILLS)
+        self._checked_index = 0
+        self._follower_snapshots: dict[str, int] = {}
+
+    async def run(self) -> Report:
+        """Run to the end or to the first failure. No process is left when this returns or is cancelled."""
+        report = self._report
+        began = self._clock.monotonic()
+        cpu_before = _cpu_seconds()
+        try:
+            async with asyncio.TaskGroup() as group:
+                monitor = group.create_task(self._inspect_members())
+                await self._run_phases()
+                monitor.cancel()
+        except* Exception as errors:
+            report.failures += _describe(errors)
+        finally:
+            await self._cluster.close()
+            await self._restored.close()
+        report.counts = dict(self._counts)
+        report.tolerated = dict(self._load.tolerated)
+        report.peak_mib = self._cluster.peak_mib
+        report.seconds = self._clock.monotonic() - began
+        report.cpu_seconds = _cpu_seconds() - cpu_before
+        return report
+
+    async def _run_phases(self) -> None:
+        plan = self._plan
+        history = self._directory / "history.jsonl"
+        backup = self._directory / "final.backup"
+        async with AsyncExitStack() as clients:
+            clients.push_async_callback(self._load.close)
+            _log.info("filling the cluster with %d entries in %d maps", plan.entries, plan.maps + 1)
+            async with _deadline("the cluster to start"):
+                await self._cluster.open()
+                await self._cluster.wait_until_ready()
+            async with _deadline("the cluster to be filled", self._bulk_seconds):
+                await self._load.prepare()
+                workload = await self._start_workload(clients, history)
+
+            _log.info("applying load for %g s", plan.seconds)
+            await self._apply_load()
+
+            _log.info("verifying the cluster")
+            async with _deadline("the chaos workload to end"):
+                await self._end_workload(workload)
+            async with _deadline("the cluster to be read", self._bulk_seconds):
+                await self._load.verify(self._cluster)
+                await self._load.final_backup(backup)
+        async with _deadline("a last state check"):
+            index = await self._wait_for_last_check()
+        self._cluster.crash(self._cluster.started)
+        self._cluster.inspect()
+
+        _log.info("restoring the last backup")
+        async with _deadline("the backup to be restored and read", self._bulk_seconds):
+            await self._verify_backup(backup)
+
+        _log.info("comparing the members' directories, and checking the history")
+        directories = {name: self._cluster.directory / name for name in self._cluster.members}
+        self._report.checks = [compare_members(directories, index, [Bank]), *judge(read(history), WORKS)]
+        for check in self._report.checks:
+            if not check.is_kept:
+                self._report.failures.append(f"{check.name}: {'; '.join(check.breaches) or 'nothing was checked'}")
+        self._report.failures += [f"too few {each}" for each in missing_ingredients(plan, self._counts)]
+
+    @property
+    def _bulk_seconds(self) -> float:
+        """The time limit for writing or reading all data."""
+        return PATIENCE_SECONDS * (1 + 2 * self._plan.scale)
+
+    # -- load --------------------------------------------------------------------------------------------------------
+
+    async def _apply_load(self) -> None:
+        plan = self._plan
+        load = self._load
+        steps: list[tuple[str, float, Callable[[], Awaitable[None]]]] = [
+            ("a map write", 0.1, load.increment_map),
+            ("a state machine write", 0.1, load.increment_bank),
+            ("an etcd write", 0.25, load.increment_etcd),
+            ("a large write", 0.25, load.grow_log),
+            ("a write under a quota", 0.5, load.exceed_quota),
+            ("a backup", plan.backup_interval, partial(load.back_up, self._directory / "periodic.backup")),
+            ("a mass expiry of a map", plan.expiry_interval, load.expire_map),
+            ("a mass expiry of a queue", plan.expiry_interval, self._expire_queue),
+            ("the recovery from a kill", plan.kill_interval, self._kill_next),
+            ("the members' statuses", min(2.0, plan.check_interval / 2), self._read_statuses),
+            *((f"a probe of {name}", 4.0, partial(load.probe_access, name)) for name in self._cluster.members),
+        ]
+        async with asyncio.TaskGroup() as group:
+            for what, interval, step in steps:
+                group.create_task(self._repeat(what, interval, step))
+            group.create_task(self._repeat("a progress line", PROGRESS_SECONDS, self._log_progress))
+            group.create_task(self._replace_member())
+            await asyncio.sleep(plan.seconds)
+            # On a busy host a short run may need more time for its ingredients. What is still missing fails it later.
+            with suppress(TimeoutError):
+                async with asyncio.timeout(PATIENCE_SECONDS):
+                    while missing_ingredients(plan, self._counts):
+                        await asyncio.sleep(POLL_SECONDS)
+            self._stopping.set()
+
+    async def _repeat(self, what: str, interval: float, step: Callable[[], Awaitable[None]]) -> None:
+        """Start a step once per interval, or as soon as the previous one has ended, until the load stops."""
+        pause = self._random.uniform(0, interval)
+        while not await self._stops_within(pause):
+            began = self._clock.monotonic()
+            async with _deadline(what, 2 * PATIENCE_SECONDS):  # a step may first wait for a fault to end
+                with self._load.tolerating():
+                    await step()
+            pause = max(interval / 4, began + interval - self._clock.monotonic())
+
+    async def _stops_within(self, seconds: float) -> bool:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._stopping.wait(), seconds)
+        return self._stopping.is_set()
+
+    async def _expire_queue(self) -> None:
+        await self._load.expire_queue(self._directory / "expiry.backup")
+        # The leader restarts from the snapshot that it took during the expiry, and the next state check compares it.
+        await self._kill(Ingredient.LEADER_KILLS)
+
+    async def _log_progress(self) -> None:
+        writes = (Ingredient.MAP_WRITES, Ingredient.BANK_WRITES, Ingredient.ETCD_WRITES)
+        _log.info(
+            "%d writes, %d backups, %d state checks, %d kills; peak memory %d MiB",
+            sum(self._counts[each] for each in writes),
+            self._counts[Ingredient.BACKUPS],
+            self._counts[Ingredient.STATE_CHECKS],
+            sum(self._counts[each] for each in KILLS),
+            max(self._cluster.peak_mib.values(), default=0),
+        )
+
+    async def _start_workload(self, clients: AsyncExitStack, history: Path) -> Workload:
+        options = self._cluster.client_options(APP)
+        job = Job(
+            members=options["members"],
+            slot=0,
+            life=0,
+            seed=self._plan.seed,
+            file=str(history),
+            began=self._clock.monotonic(),
+            era=60.0,
+            pace=min(2.0, self._plan.seconds / 60),
+            session=options["session_timeout"],
+        )
+        recorder = clients.enter_context(Recorder(history, seed=job.seed))
+        ground = ProcessGround(job)
+        clients.push_async_callback(ground.close)
+        workload = Workload(site_of(job, ground, recorder), WORKS)
+        for name in ("first", "second"):
+            await self._load.retry(partial(workload.begin, name, **options))
+        return workload
+
+    async def _end_workload(self, workload: Workload) -> None:
+        workload.stop()
+        while workload.living:
+            await asyncio.sleep(POLL_SECONDS)
+        if workload.ground.problems:
+            raise SoakError("; ".join(workload.ground.problems))
+        # The last entry must be written exactly once, so this client waits for its answers instead of retrying.
+        async with self._cluster.client(APP, timeout=None) as client:
+            await workload.say_last(client)
+            while not workload.is_settled():
+                await asyncio.sleep(POLL_SECONDS)
+            await self._load.retry(partial(workload.conclude, client))
+
+    # -- faults ------------------------------------------------------------------------------------------------------
+
+    async def _kill_next(self) -> None:
+        await self._kill(next(self._kills))
+
+    async def _kill(self, kind: Ingredient) -> None:
+        """Kill members, start them again, and wait until the cluster has recovered."""
+        cluster = self._cluster
+        async with self._fault_lock:
+            if self._stopping.is_set():
+                return
+            leader = await cluster.wait_until_ready()
+            if kind is Ingredient.LEADER_KILLS:
+                victims = [leader]
+            elif kind is Ingredient.FOLLOWER_KILLS:
+                victims = [self._random.choice([name for name in cluster.members if name != leader])]
+            else:
+                victims = list(cluster.members)
+            _log.debug("killing %s", ", ".join(victims))
+            cluster.crash(victims)
+            await asyncio.sleep(self._random.uniform(0, self._plan.kill_interval / 10))
+            await cluster.bring_up(victims)
+            await cluster.wait_until_ready()
+            self._counts[kind] += 1
+
+    async def _replace_member(self) -> None:
+        """Add a member after a third of the run, wait until it votes, and then kill and remove the leader."""
+        cluster = self._cluster
+        await asyncio.sleep(self._plan.seconds / 3)
+        async with self._fault_lock, _deadline("a member to be replaced"):
+            await cluster.add_spare()
+            async with asyncio.TaskGroup() as group:
+                joined = group.create_task(cluster.wait_until_ready())
+                while not joined.done():  # a member that catches up does not know the permissions yet
+                    await self._load.probe_access(SPARE)
+                    await asyncio.sleep(POLL_SECONDS)
+            old = joined.result() if joined.result() != SPARE else cluster.started[0]
+            cluster.crash([old])
+            del cluster.members[old]
+            addresses = [member.endpoint for member in cluster.members.values()]
+            async with dialling(None, self._certificates.file("admin")) as transport:
+                await change_members(transport, addresses, ChangeRequest(Change.REMOVE, old), None)
+            await cluster.wait_until_ready()
+        _log.info("replaced member %s with %s", old, SPARE)
+        self._counts[Ingredient.REPLACEMENTS] += 1
+        await self._repeat(f"a probe of {SPARE}", 4.0, partial(self._load.probe_access, SPARE))
+
+    # -- observation -------------------------------------------------------------------------------------------------
+
+    async def _inspect_members(self) -> None:
+        while True:
+            self._cluster.inspect()
+            self._restored.inspect()
+            self._counts[Ingredient.SNAPSHOTS] = self._cluster.snapshots.total()
+            await asyncio.sleep(POLL_SECONDS)
+
+    async def _read_statuses(self) -> None:
+        """Count completed state checks and followers' snapshots."""
+        statuses = await self._cluster.statuses()
+        checked_index = max((status["checked_index"] for status in statuses.values()), default=0)
+        if checked_index > self._checked_index:
+            self._checked_index = checked_index
+            self._counts[Ingredient.STATE_CHECKS] += 1
+        for name, status in statuses.items():
+            before = self._follower_snapshots.pop(name, None)
+            if status["role"] == "follower":
+                self._follower_snapshots[name] = status["snapshot_index"]
+                if before is not None and status["snapshot_index"] > before:
+                    self._counts[Ingredient.FOLLOWER_SNAPSHOTS] += 1
+
+    async def _wait_for_last_check(self) -> int:
+        """Wait until a state check has covered every write on every member; return the index that all have applied."""
+        written = None
+        while True:
+            statuses = (await self._cluster.statuses()).values()
+            applied = {status["applied_index"] for status in statuses}
+            if len(statuses) == len(self._cluster.members) and len(applied) == 1:
+                index: int = applied.pop()
+                written = written or index
+                if all(status["checked_index"] >= written for status in statuses):
+                    return index
+            await asyncio.sleep(POLL_SECONDS)
+
+    async def _verify_backup(self, backup: Path) -> None:
+        """Restore a backup as an operator would, and verify the new cluster."""
+        restored = self._restored
+        (name,) = restored.members
+        process = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-m", "copycat", "restore", backup, "--resources", RESOURCES, "--resources", BANK),
+            *("--id", name, "--members", restored.addresses, "--data", restored.directory / name),
+            env=restored.environment(name),
+            stdout=asyncio.subprocess.PIPE,
+            stderr=asyncio.subprocess.STDOUT,
+        )
+        try:
+            output, _ = await process.communicate()
+        finally:
+            if process.returncode is None:
+                process.kill()
+                await process.wait()
+        if process.returncode:
+            raise SoakError(f"the last backup cannot be restored: {output.decode(errors='replace').strip()}")
+        await restored.open()
+        await restored.wait_until_ready()
+        try:
+            await self._load.verify(restored)
+        except SoakError as error:
+            raise SoakError(f"in the restored backup: {error}") from error
+        restored.crash([name])
+
+
+@asynccontextmanager
+async def _deadline(what: str, seconds: float = PATIENCE_SECONDS) -> AsyncIterator[None]:
+    """Raise SoakError if the body takes longer than `seconds`."""
+    timeout = asyncio.timeout(seconds)
+    try:
+        async with timeout:
+            yield
+    except TimeoutError:
+        if not timeout.expired():
+            raise
+        raise SoakError(f"timed out after {seconds:g} s of waiting for {what}") from None
+
+
+def _describe(error: BaseException) -> Iterator[str]:
+    """Yield a line for each error in a group. Unexpected errors are also logged with their tracebacks."""
+    if isinstance(error, BaseExceptionGroup):
+        for each in error.exceptions:
+            yield from _describe(each)
+    elif isinstance(error, SoakError):
+        yield str(error)
+    else:
+        _log.error("unexpected error", exc_info=error)
+        yield f"unexpected {type(error).__name__}: {error}"
+
+
+def _cpu_seconds() -> float:
+    """Return the CPU time of this process and of the child processes that have ended."""
+    return sum(os.times()[:4])
