@@ -19,6 +19,8 @@ from tools.soak.checks import Ingredient
 from tools.soak.plan import Plan
 from tools.soak.run import Report, Soak
 
+_log = logging.getLogger("tools.soak")
+
 SCALE_MAX = 1.0  # a larger backlog would not fit into one transaction
 
 
@@ -61,20 +63,23 @@ async def soak(directory: Path, plan: Plan) -> Report:
     return await Soak(directory, plan).run()
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the test in a temporary directory, print the summary, and return the exit status."""
-    plan = parse(arguments)
-    directory = Path(tempfile.mkdtemp(prefix="copycat-soak-"))
-    # The clients warn of every kill, so only this program's own messages go to the terminal.
+def configure_logging(directory: Path) -> None:
+    """Log to a file, and only progress to the terminal: the clients warn of every kill."""
     line = "%(asctime)s %(levelname)s %(name)s: %(message)s"
     logging.basicConfig(filename=directory / "clients.log", level=logging.INFO, format=line)
     terminal = logging.StreamHandler()
     terminal.setLevel(logging.INFO)
     terminal.setFormatter(logging.Formatter("%(asctime)s %(message)s", "%H:%M:%S"))
-    logger = logging.getLogger("tools.soak")
-    logger.setLevel(logging.DEBUG)
-    logger.addHandler(terminal)
-    logger.info("running in %s with seed %d", directory, plan.seed)
+    _log.setLevel(logging.DEBUG)
+    _log.addHandler(terminal)
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Run the test in a temporary directory, print the summary, and return the exit status."""
+    plan = parse(arguments)
+    directory = Path(tempfile.mkdtemp(prefix="copycat-soak-"))
+    configure_logging(directory)
+    _log.info("running in %s with seed %d", directory, plan.seed)
     try:
         report = asyncio.run(soak(directory, plan))
     except (KeyboardInterrupt, asyncio.CancelledError):

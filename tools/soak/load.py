@@ -267,22 +267,17 @@ class Load:
 
         A backup makes the leader take a snapshot while it removes the backlog.
         """
-
-        async def put_backlog(transaction: Transaction) -> None:
-            view = transaction.use(self._jobs)
-            for _ in range(self._plan.expiring_items):
-                view.put(-1, ttl=TTL_SECONDS)
-
         fresh = range(self._next_item, self._next_item + FRESH_ITEMS)
         self._next_item = fresh.stop
 
-        async def put_fresh(transaction: Transaction) -> None:
+        async def put_all(transaction: Transaction) -> None:
             view = transaction.use(self._jobs)
+            for _ in range(self._plan.expiring_items):
+                view.put(-1, ttl=TTL_SECONDS)
             for item in fresh:
                 view.put(item, id=item, keep_id=600)  # the id makes a retry harmless
 
-        await self.retry(partial(self._app.transaction, put_backlog))
-        await self.retry(partial(self._app.transaction, put_fresh))
+        await self.retry(partial(self._app.transaction, put_all))
         while await self.retry(self._jobs.size) > FRESH_ITEMS:
             await asyncio.sleep(0.02)  # the removal takes only a moment, and the worker must not miss it
         async with asyncio.TaskGroup() as group:

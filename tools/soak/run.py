@@ -34,7 +34,7 @@ WORKS = ("map", "value", "lock", "ledger", "topic")
 """The parts of the chaos workload that run, too. Their histories are checked for linearizability and event order."""
 
 PROGRESS_SECONDS = 60.0
-KILLS = (Ingredient.LEADER_KILLS, Ingredient.FOLLOWER_KILLS, Ingredient.CLUSTER_KILLS)
+KILLS = (Ingredient.FOLLOWER_KILLS, Ingredient.CLUSTER_KILLS, Ingredient.LEADER_KILLS)
 
 
 @dataclass(slots=True)
@@ -115,8 +115,10 @@ class Soak:
             async with _deadline("the cluster to be read", self._bulk_seconds):
                 await self._load.verify(self._cluster)
                 await self._load.final_backup(backup)
-        async with _deadline("a last state check"):
-            index = await self._wait_for_last_check()
+            async with _deadline("a last state check"):
+                await self._wait_for_last_check()
+        async with _deadline("all members to apply the same log"):
+            index = await self._wait_for_same_index()
         self._cluster.crash(self._cluster.started)
         self._cluster.inspect()
 
@@ -184,9 +186,11 @@ class Soak:
         return self._stopping.is_set()
 
     async def _expire_queue(self) -> None:
-        await self._load.expire_queue(self._directory / "expiry.backup")
-        # The leader restarts from the snapshot that it took during the expiry, and the next state check compares it.
-        await self._kill(Ingredient.LEADER_KILLS)
+        """Restart the leader from the snapshot that it took during a mass expiry; the next state check compares it."""
+        async with self._fault_lock:
+            if not self._stopping.is_set():
+                await self._load.expire_queue(self._directory / "expiry.backup")
+                await self._kill(Ingredient.LEADER_KILLS)
 
     async def _log_progress(self) -> None:
         writes = (Ingredient.MAP_WRITES, Ingredient.BANK_WRITES, Ingredient.ETCD_WRITES)
@@ -236,27 +240,26 @@ class Soak:
     # -- faults ------------------------------------------------------------------------------------------------------
 
     async def _kill_next(self) -> None:
-        await self._kill(next(self._kills))
+        async with self._fault_lock:
+            if not self._stopping.is_set():
+                await self._kill(next(self._kills))
 
     async def _kill(self, kind: Ingredient) -> None:
         """Kill members, start them again, and wait until the cluster has recovered."""
         cluster = self._cluster
-        async with self._fault_lock:
-            if self._stopping.is_set():
-                return
-            leader = await cluster.wait_until_ready()
-            if kind is Ingredient.LEADER_KILLS:
-                victims = [leader]
-            elif kind is Ingredient.FOLLOWER_KILLS:
-                victims = [self._random.choice([name for name in cluster.members if name != leader])]
-            else:
-                victims = list(cluster.members)
-            _log.debug("killing %s", ", ".join(victims))
-            cluster.crash(victims)
-            await asyncio.sleep(self._random.uniform(0, self._plan.kill_interval / 10))
-            await cluster.bring_up(victims)
-            await cluster.wait_until_ready()
-            self._counts[kind] += 1
+        leader = await cluster.wait_until_ready()
+        if kind is Ingredient.LEADER_KILLS:
+            victims = [leader]
+        elif kind is Ingredient.FOLLOWER_KILLS:
+            victims = [self._random.choice([name for name in cluster.members if name != leader])]
+        else:
+            victims = list(cluster.members)
+        _log.debug("killing %s", ", ".join(victims))
+        cluster.crash(victims)
+        await asyncio.sleep(self._random.uniform(0, self._plan.kill_interval / 10))
+        await cluster.bring_up(victims)
+        await cluster.wait_until_ready()
+        self._counts[kind] += 1
 
     async def _replace_member(self) -> None:
         """Add a member after a third of the run, wait until it votes, and then kill and remove the leader."""
@@ -303,17 +306,24 @@ class Soak:
                 if before is not None and status["snapshot_index"] > before:
                     self._counts[Ingredient.FOLLOWER_SNAPSHOTS] += 1
 
-    async def _wait_for_last_check(self) -> int:
-        """Wait until a state check has covered every write on every member; return the index that all have applied."""
-        written = None
+    async def _wait_for_last_check(self) -> None:
+        """Wait until state checks have covered the writes of the load on every member."""
+        written = await self._wait_for_same_index()
+        while True:
+            statuses = (await self._cluster.statuses()).values()
+            if sum(status["checked_index"] >= written for status in statuses) == len(self._cluster.members):
+                return
+            # A busy member may skip a check, and the leader starts another only after a write.
+            await self._load.retry(self._load.grow_log)
+            await asyncio.sleep(POLL_SECONDS)
+
+    async def _wait_for_same_index(self) -> int:
+        """Wait until all members have applied the same index, and return it."""
         while True:
             statuses = (await self._cluster.statuses()).values()
             applied = {status["applied_index"] for status in statuses}
             if len(statuses) == len(self._cluster.members) and len(applied) == 1:
-                index: int = applied.pop()
-                written = written or index
-                if all(status["checked_index"] >= written for status in statuses):
-                    return index
+                return int(applied.pop())
             await asyncio.sleep(POLL_SECONDS)
 
     async def _verify_backup(self, backup: Path) -> None:
