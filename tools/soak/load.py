@@ -22,7 +22,6 @@ from copycat.errors import (
     Outcome,
     OverloadedError,
     PermissionDeniedError,
-    QueryTimeoutError,
     QueueEmptyError,
     RetryableError,
     SessionExpiredError,
@@ -297,8 +296,8 @@ class Load:
                     async with self._jobs.take(attempts=1_000, timeout=1) as job:
                         await self._finish(job)
                     continue
-                if await _is_drained(self._jobs):
-                    return
+                await self._jobs.join(timeout=0)  # raises a transient error while an item is not finished
+                return
             await asyncio.sleep(POLL_SECONDS)
 
     async def _finish(self, job: HeldItem[int]) -> None:
@@ -336,7 +335,8 @@ class Load:
         if accounts != self._plan.accounts:
             raise SoakError(f"state machine: it has {accounts} accounts, and {self._plan.accounts} were opened")
         self._bank_increments.verify(await bank.balances())
-        if not await _is_drained(await client.get("jobs", DistributedQueue[int])):
+        jobs = await client.get("jobs", DistributedQueue[int])
+        if await jobs.size() or await jobs.taken():
             raise SoakError("queue: it has items again, although all were finished or had expired")
 
 
@@ -389,16 +389,6 @@ async def _read_etcd(cluster: SoakCluster, user: str) -> dict[int, int]:
 async def _read_map(client: Copycat, path: str) -> dict[int, Any]:
     source = await client.get(path, DistributedMap[int, Any])
     return {key: value async for key, value in source.items()}
-
-
-async def _is_drained(queue: DistributedQueue[int]) -> bool:
-    try:
-        await queue.join(timeout=0)
-    except QueryTimeoutError as error:
-        if type(error) is not QueryTimeoutError:  # its subclass means that the cluster did not answer
-            raise
-        return False
-    return True
 
 
 async def _increment(increments: Increments, key: int, call: Callable[[int], Awaitable[int]]) -> None:

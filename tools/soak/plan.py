@@ -52,15 +52,19 @@ class Plan:
 
     @property
     def check_interval(self) -> int:
-        return max(1, round(min(15.0, self.seconds / 12)))
+        return max(1, round(min(30.0, self.seconds / 12)))
 
     @property
     def expiry_interval(self) -> float:
-        return min(120.0, self.seconds / 4)
+        return min(180.0, self.seconds / 4)
 
     @property
     def kill_interval(self) -> float:
-        return min(90.0, self.seconds / 6)
+        return min(150.0, self.seconds / 6)
+
+    @property
+    def probe_interval(self) -> float:
+        return min(10.0, self.seconds / 2)
 
     def _scaled(self, number: int) -> int:
         return max(1, round(number * self.scale))

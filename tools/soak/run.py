@@ -154,8 +154,11 @@ class Soak:
             ("a mass expiry of a map", plan.expiry_interval, load.expire_map),
             ("a mass expiry of a queue", plan.expiry_interval, self._expire_queue),
             ("the recovery from a kill", plan.kill_interval, self._kill_next),
-            ("the members' statuses", min(2.0, plan.check_interval / 2), self._read_statuses),
-            *((f"a probe of {name}", 4.0, partial(load.probe_access, name)) for name in self._cluster.members),
+            ("the members' statuses", plan.check_interval / 3, self._read_statuses),
+            *(
+                (f"a probe of {name}", plan.probe_interval, partial(load.probe_access, name))
+                for name in self._cluster.members
+            ),
         ]
         async with asyncio.TaskGroup() as group:
             for what, interval, step in steps:
@@ -281,7 +284,7 @@ class Soak:
             await cluster.wait_until_ready()
         _log.info("replaced member %s with %s", old, SPARE)
         self._counts[Ingredient.REPLACEMENTS] += 1
-        await self._repeat(f"a probe of {SPARE}", 4.0, partial(self._load.probe_access, SPARE))
+        await self._repeat(f"a probe of {SPARE}", self._plan.probe_interval, partial(self._load.probe_access, SPARE))
 
     # -- observation -------------------------------------------------------------------------------------------------
 
