@@ -19,9 +19,15 @@ from tools.soak.run import Report, Soak
 from copycat.access import Right
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedQueue
+from tests import forked
 
 HOUR = Plan(seconds=3600, scale=1, seed=1)
-TINY = Plan(seconds=4, scale=0.002, seed=1)
+TINY = Plan(seconds=2, scale=0.002, seed=1)
+
+
+@pytest.fixture(autouse=True)
+def start_servers_quickly(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(SoakCluster, "_popen", forked.Popen)
 
 
 def test_the_full_plan_has_the_promised_size() -> None:
@@ -84,18 +90,17 @@ def test_a_finished_item_must_not_return_and_is_completed_once() -> None:
 @pytest.mark.parametrize("ingredient", Ingredient)
 def test_each_ingredient_is_required(ingredient: Ingredient) -> None:
     counts = dict.fromkeys(Ingredient, 10_000)
-    assert missing_ingredients(HOUR, counts) == []
+    assert missing_ingredients(HOUR, counts) == {}
 
     del counts[ingredient]
 
-    (missing,) = missing_ingredients(HOUR, counts)
-    assert missing.startswith(f"{ingredient}: 0")
+    assert list(missing_ingredients(HOUR, counts)) == [ingredient]
 
 
 def test_a_few_backups_are_too_few_for_an_hour() -> None:
     counts = dict.fromkeys(Ingredient, 10_000) | {Ingredient.BACKUPS: 5}
 
-    assert missing_ingredients(HOUR, counts) == ["backups: 5, and at least 36 required"]
+    assert missing_ingredients(HOUR, counts) == {Ingredient.BACKUPS: 36}
 
 
 @pytest.mark.parametrize(

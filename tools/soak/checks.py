@@ -40,8 +40,8 @@ class Ingredient(StrEnum):
     REPLACEMENTS = "members replaced"
 
 
-def missing_ingredients(plan: Plan, counts: Mapping[Ingredient, int]) -> list[str]:
-    """Describe each ingredient that happened too seldom for the duration of the run."""
+def missing_ingredients(plan: Plan, counts: Mapping[Ingredient, int]) -> dict[Ingredient, int]:
+    """Return the ingredients that happened too seldom for the duration of the run, with the required counts."""
     intervals: dict[Ingredient, float] = {
         Ingredient.MAP_WRITES: 1,
         Ingredient.BANK_WRITES: 1,
@@ -55,12 +55,11 @@ def missing_ingredients(plan: Plan, counts: Mapping[Ingredient, int]) -> list[st
         Ingredient.FOLLOWER_KILLS: 3 * plan.kill_interval,
         Ingredient.CLUSTER_KILLS: 3 * plan.kill_interval,
     }
-    missing = []
+    missing = {}
     for ingredient in Ingredient:
         required = max(1, int(SHARE_REQUIRED * plan.seconds / intervals.get(ingredient, plan.seconds)))
-        count = counts.get(ingredient, 0)
-        if count < required:
-            missing.append(f"{ingredient}: {count}, and at least {required} required")
+        if counts.get(ingredient, 0) < required:
+            missing[ingredient] = required
     return missing
 
 

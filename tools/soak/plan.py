@@ -48,23 +48,31 @@ class Plan:
 
     @property
     def backup_interval(self) -> float:
-        return min(20.0, self.seconds / 6)
+        return self._interval(6, 3.0, 20.0)
 
     @property
     def check_interval(self) -> int:
-        return max(1, round(min(30.0, self.seconds / 12)))
+        return round(self._interval(12, 2.0, 30.0))
 
     @property
     def expiry_interval(self) -> float:
-        return min(180.0, self.seconds / 4)
+        return self._interval(4, 3.0, 180.0)
 
     @property
     def kill_interval(self) -> float:
-        return min(150.0, self.seconds / 6)
+        return self._interval(6, 1.0, 150.0)
 
     @property
     def probe_interval(self) -> float:
-        return min(10.0, self.seconds / 2)
+        return self._interval(6, 4.0, 10.0)
+
+    @property
+    def workload_pace(self) -> float:
+        """The average time between two calls of one kind by a client of the chaos workload."""
+        return self._interval(60, 0.2, 2.0)
+
+    def _interval(self, repetitions: int, shortest: float, longest: float) -> float:
+        return max(shortest, min(longest, self.seconds / repetitions))
 
     def _scaled(self, number: int) -> int:
         return max(1, round(number * self.scale))

@@ -64,6 +64,7 @@ class Soak:
         self._load = Load(self._cluster, plan)
         self._counts = self._load.counts
         self._report = Report()
+        self._is_overtime = False
         self._stopping = asyncio.Event()
         self._fault_lock = asyncio.Lock()  # one fault at a time, so that the cluster recovers between two
         self._kills = cycle(KILLS)
@@ -108,6 +109,8 @@ class Soak:
 
             _log.info("applying load for %g s", plan.seconds)
             await self._apply_load()
+            for ingredient, required in missing_ingredients(plan, self._counts).items():
+                self._report.failures.append(f"too few {ingredient}: {self._counts[ingredient]} of {required}")
 
             _log.info("verifying the cluster")
             async with _deadline("the chaos workload to end"):
@@ -132,7 +135,6 @@ class Soak:
         for check in self._report.checks:
             if not check.is_kept:
                 self._report.failures.append(f"{check.name}: {'; '.join(check.breaches) or 'nothing was checked'}")
-        self._report.failures += [f"too few {each}" for each in missing_ingredients(plan, self._counts)]
 
     @property
     def _bulk_seconds(self) -> float:
@@ -167,6 +169,7 @@ class Soak:
             group.create_task(self._replace_member())
             await asyncio.sleep(plan.seconds)
             # On a busy host a short run may need more time for its ingredients. What is still missing fails it later.
+            self._is_overtime = True
             with suppress(TimeoutError):
                 async with asyncio.timeout(PATIENCE_SECONDS):
                     while missing_ingredients(plan, self._counts):
@@ -191,7 +194,7 @@ class Soak:
     async def _expire_queue(self) -> None:
         """Restart the leader from the snapshot that it took during a mass expiry; the next state check compares it."""
         async with self._fault_lock:
-            if not self._stopping.is_set():
+            if self._is_due(Ingredient.QUEUE_EXPIRIES):
                 await self._load.expire_queue(self._directory / "expiry.backup")
                 await self._kill(Ingredient.LEADER_KILLS)
 
@@ -216,7 +219,7 @@ class Soak:
             file=str(history),
             began=self._clock.monotonic(),
             era=60.0,
-            pace=min(2.0, self._plan.seconds / 60),
+            pace=self._plan.workload_pace,
             session=options["session_timeout"],
         )
         recorder = clients.enter_context(Recorder(history, seed=job.seed))
@@ -244,8 +247,15 @@ class Soak:
 
     async def _kill_next(self) -> None:
         async with self._fault_lock:
-            if not self._stopping.is_set():
-                await self._kill(next(self._kills))
+            kind = next(self._kills)
+            if self._is_due(kind):
+                await self._kill(kind)
+
+    def _is_due(self, fault: Ingredient) -> bool:
+        """Return whether to inject a fault now. After the planned duration, only missing ones are injected."""
+        if self._stopping.is_set():
+            return False
+        return not self._is_overtime or fault in missing_ingredients(self._plan, self._counts)
 
     async def _kill(self, kind: Ingredient) -> None:
         """Kill members, start them again, and wait until the cluster has recovered."""
