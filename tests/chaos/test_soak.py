@@ -27,7 +27,7 @@ TINY = Plan(seconds=2, scale=0.002, seed=1)
 
 @pytest.fixture(autouse=True)
 def start_servers_quickly(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(SoakCluster, "_popen", forked.Popen)
+    monkeypatch.setattr(SoakCluster, "_popen", staticmethod(forked.Popen))
 
 
 def test_the_full_plan_has_the_promised_size() -> None:
