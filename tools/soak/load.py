@@ -290,15 +290,14 @@ class Load:
         self.counts[Ingredient.QUEUE_EXPIRIES] += 1
 
     async def _drain_queue(self) -> None:
-        while True:
-            with self.tolerating():
-                with suppress(QueueEmptyError):
+        async def drain() -> None:
+            with suppress(QueueEmptyError):
+                while True:
                     async with self._jobs.take(attempts=1_000, timeout=1) as job:
                         await self._finish(job)
-                    continue
-                await self._jobs.join(timeout=0)  # raises a transient error while an item is not finished
-                return
-            await asyncio.sleep(POLL_SECONDS)
+            await self._jobs.join(timeout=0)  # raises a transient error while an item is not finished
+
+        await self.retry(drain)
 
     async def _finish(self, job: HeldItem[int]) -> None:
         async def complete(transaction: Transaction) -> None:
