@@ -193,10 +193,17 @@ def test_backups_state_checks_and_counts_overlap_and_commands_continue(seed: int
 
         is_done = False
         asking = [asyncio.ensure_future(ask_for_usage(await cluster.client())) for _ in range(2)]
-        backups = start_backups(cluster, 0.05)
+        backups = start_backups(cluster, 0.3)
+        leader = cluster.nodes[cluster.leader()]
+        driver = leader.server.driver
 
-        for number in range(30):
-            await maps[number % MAPS].put(0, VALUE, timeout=2)
+        def is_in_another_scan() -> bool:
+            return driver.is_scanning and not driver.snapshots.taker.is_taking
+
+        for number in range(10):
+            await maps[number].put(0, VALUE, timeout=2)
+            await cluster.until(is_in_another_scan, 5, "a state check or a count", every=0.001)
+            await leader.host.start(leader.server.take_snapshot())
 
         is_done = True
         backups.cancel()
