@@ -427,8 +427,11 @@ def _is_bug(record: logging.LogRecord) -> bool:
 
 
 def log_to_stderr(level: str, formatter: logging.Formatter) -> None:
-    """Have all that is logged written there, from this level on."""
-    handler = logging.StreamHandler()
+    """Have all that is logged written there, from this level on. No write to stderr or stdout blocks afterwards."""
+    from copycat.cli.output import StderrHandler, write_in_background  # here, because few commands run for long
+
+    write_in_background(formatter)
+    handler = StderrHandler()
     handler.setFormatter(formatter)
     logging.basicConfig(level=level.upper(), handlers=[handler])
 

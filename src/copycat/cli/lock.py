@@ -1,6 +1,7 @@
 """`copycat lock`: run a program while holding a lock, so that only one host runs it at a time."""
 
 import asyncio
+import logging
 import os
 import signal
 import sys
@@ -23,6 +24,7 @@ from copycat.cli.command import (
     positive_integer,
     quiet,
 )
+from copycat.cli.output import write_in_background
 from copycat.cli.servers import named, reached
 from copycat.cli.shell import GUARD, Shell, entry_at, resource_at
 from copycat.coordination import (
@@ -117,6 +119,7 @@ def lock(options: Namespace) -> int:
         )
     if not options.program:
         raise SettingError(f"say what to run, after --: copycat lock {options.name} -- ./nightly.sh")
+    write_in_background(logging.Formatter())  # or a full stderr keeps the program running after the lock is lost
     try:
         with quiet():
             return asyncio.run(_Holder(options).run())

@@ -596,7 +596,7 @@ def _tell(error: OSError) -> None:
     try:
         _log.critical("the disk failed, so this process ends now: %s", error)
     finally:
-        for stream in (sys.stdout, sys.stderr):
+        for stream in (*logging.getLogger().handlers, sys.stdout, sys.stderr):  # a handler may write in the background
             try:
                 stream.flush()
             except (OSError, ValueError, AttributeError):

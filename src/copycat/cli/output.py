@@ -1,0 +1,179 @@
+"""Keeps a reader of stdout or stderr that stalls from blocking a command that runs for long.
+
+A write to a full pipe blocks, and with it the event loop. The descriptor cannot be made non-blocking, because other
+processes share its mode. So `sys.stdout` and `sys.stderr` are replaced by streams that only fill a bounded buffer, and
+a thread writes that buffer. This covers logging, `print`, warnings and tracebacks alike.
+"""
+
+import atexit
+import io
+import logging
+import os
+import select
+import sys
+import threading
+from collections import deque
+from collections.abc import Callable
+from typing import Any, Final, TextIO
+
+BUFFER_BYTES: Final = 1 << 20
+"""Several thousand lines. Beyond that the oldest are dropped, since the newest say why a process has ended."""
+
+EXIT_SECONDS: Final = 0.9
+LAST_BYTES: Final = 16 << 10
+"""At exit the reader has EXIT_SECONDS for the whole buffer, and as long again for its LAST_BYTES. Both fit into the two
+seconds that a process with a failed disk has left."""
+
+
+def write_in_background(formatter: logging.Formatter) -> None:
+    """Make writes to `sys.stdout` and `sys.stderr` return at once, until the process ends.
+
+    A stream that the program has replaced, or that is missing, stays as it is.
+
+    Args:
+        formatter: Formats the line on stderr that says how many lines were dropped.
+    """
+
+    def notice(count: int, name: str) -> str:
+        text = f"dropped {count:,} lines of {name}, which was not read or could not be written"
+        facts = {"name": __name__, "levelno": logging.WARNING, "levelname": "WARNING", "msg": text}
+        return formatter.format(logging.makeLogRecord(facts | {"event": "lines_dropped", "lines": count})) + "\n"
+
+    def report_on_stderr(count: int) -> bytes:  # programs parse stdout
+        if sys.stderr is not None:
+            sys.stderr.write(notice(count, "stdout"))
+        return b""
+
+    errors = None
+    if sys.stderr is not None and sys.stderr is sys.__stderr__:
+        errors = BackgroundWriter(sys.stderr.fileno(), lambda count: notice(count, "stderr").encode())
+        sys.stderr = _as_text(errors, sys.stderr)
+    if sys.stdout is not None and sys.stdout is sys.__stdout__:
+        if errors is not None and os.path.sameopenfile(errors.fileno(), sys.stdout.fileno()):
+            sys.stdout = _as_text(errors, sys.stdout)  # one buffer keeps the lines in order
+        else:
+            sys.stdout = _as_text(BackgroundWriter(sys.stdout.fileno(), report_on_stderr), sys.stdout)
+
+
+def _as_text(writer: Any, original: TextIO) -> TextIO:
+    original.flush()
+    return io.TextIOWrapper(writer, original.encoding, original.errors, line_buffering=True)
+
+
+class StderrHandler(logging.StreamHandler[TextIO]):
+    """Logs to stderr. Only `flush` waits for the reader, as a process needs to before `os._exit`."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Write the record without `flush`: stderr passes on each line."""
+        try:
+            self.stream.write(self.format(record) + self.terminator)
+        except Exception:
+            self.handleError(record)
+
+    def flush(self) -> None:
+        """Wait until the lines so far are written; see `BackgroundWriter.drain`."""
+        writer = getattr(self.stream, "buffer", None)
+        if isinstance(writer, BackgroundWriter):
+            writer.drain()
+        else:
+            super().flush()
+
+
+class BackgroundWriter(io.RawIOBase):
+    """A binary file whose writes never block. A thread passes them on to a descriptor, which is never closed.
+
+    Args:
+        descriptor: Where the thread writes.
+        on_dropped: Called on that thread with the number of dropped lines, before the next line is written. It
+            returns what to write in their place.
+    """
+
+    def __init__(self, descriptor: int, on_dropped: Callable[[int], bytes]) -> None:
+        self._descriptor = descriptor
+        self._on_dropped = on_dropped
+        self._process = os.getpid()
+        self._changed = threading.Condition()  # reentrant, because a finalizer may print at any moment
+        self._buffer: deque[bytes] = deque()
+        self._buffer_bytes = 0
+        self._dropped = 0  # lines
+        self._is_writing = False
+        self._is_stalled = False  # `drain` has given up, and nothing was written since
+        threading.Thread(target=self._run, name="copycat-output", daemon=True).start()
+        atexit.register(self.drain)
+
+    def writable(self) -> bool:
+        return True
+
+    def fileno(self) -> int:
+        return self._descriptor
+
+    def isatty(self) -> bool:
+        return os.isatty(self._descriptor)
+
+    def write(self, data: Any) -> int:
+        """Add `data` to the buffer, and drop the oldest lines if it is full."""
+        if os.getpid() != self._process:  # the child of a fork has no thread
+            self._write_all(data)
+        elif data:
+            with self._changed:
+                self._buffer.append(bytes(data))
+                self._buffer_bytes += len(data)
+                self._trim(BUFFER_BYTES)
+                self._changed.notify_all()
+        return len(data)
+
+    def drain(self) -> None:
+        """Wait until the buffer is written, but for at most twice EXIT_SECONDS."""
+        if os.getpid() != self._process:
+            return
+        with self._changed:
+            if not (self._is_stalled or self._changed.wait_for(self._is_drained, EXIT_SECONDS)):
+                self._trim(LAST_BYTES)
+                self._is_stalled = not self._changed.wait_for(self._is_drained, EXIT_SECONDS)
+
+    def _is_drained(self) -> bool:
+        return not (self._buffer or self._is_writing)
+
+    def _trim(self, size: int) -> None:
+        while self._buffer_bytes > size and len(self._buffer) > 1:
+            self._dropped += self._pop().count(b"\n")
+
+    def _pop(self) -> bytes:
+        data = self._buffer.popleft()
+        self._buffer_bytes -= len(data)
+        return data
+
+    def _run(self) -> None:
+        while True:
+            with self._changed:
+                self._changed.wait_for(lambda: self._buffer)
+                data = self._pop()
+                # The thread may get the GIL only every few milliseconds, so it writes many lines at once. A pipe that
+                # other processes share keeps only PIPE_BUF bytes together, so it writes more only to catch up.
+                size = max(select.PIPE_BUF, self._buffer_bytes // 16)
+                while self._buffer and len(data) + len(self._buffer[0]) <= size:
+                    data += self._pop()
+                dropped = self._dropped
+                self._dropped = 0
+                self._is_writing = True
+            if dropped and self._write_all(self._on_dropped(dropped)):
+                dropped = 0
+            if not self._write_all(data):
+                dropped += data.count(b"\n")
+            with self._changed:
+                self._dropped += dropped
+                self._is_writing = False
+                self._is_stalled = False
+                self._changed.notify_all()
+
+    def _write_all(self, data: bytes) -> bool:
+        """Write, however long that takes. Returns False if the reader is gone or the disk is full."""
+        rest = memoryview(data)
+        while rest:
+            try:
+                rest = rest[os.write(self._descriptor, rest) :]
+            except BlockingIOError:  # another process has made the descriptor non-blocking
+                select.select([], [self._descriptor], [])
+            except OSError:
+                return False
+        return True
