@@ -30,6 +30,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
+from math import inf
 from operator import call
 from signal import SIG_BLOCK, SIG_SETMASK, pthread_sigmask, valid_signals
 from types import BuiltinFunctionType
@@ -56,6 +57,10 @@ UNCHANGED: Final = -1
 
 OPEN_MAX = 10_240
 """How many files macOS lets a process open at most whose hard limit is none, as usual. Source: its setrlimit(2)."""
+
+DESCRIPTORS_KEPT: Final = 256
+"""What connections leave to files and to what is dialled: a whole backlog of 128 is accepted before the first is
+refused, and a member that cannot open a file has to end itself."""
 
 _own: set[int] = set()
 _no_fork = threading.RLock()
@@ -330,6 +335,30 @@ def make_room(count: int) -> None:
         for descriptor in opened:
             if descriptor not in STANDARD_STREAMS:
                 os.close(descriptor)
+
+
+def descriptors_for_connections() -> float:
+    """Return how many descriptors this process can spare for accepted connections; infinity without a limit."""
+    openable, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if openable == resource.RLIM_INFINITY:
+        return inf
+    return max(openable - DESCRIPTORS_KEPT, openable // 2)
+
+
+def is_short_of_descriptors(descriptor: int, connections: int) -> bool:
+    """Return whether a new connection would take a descriptor that is kept for files, whichever port it came to.
+
+    The system hands out the lowest free number, so at least `descriptor` files are open. This limits all ports of a
+    process together, without a shared count. An eighth of the kept descriptors allows for the files that are always
+    open, and each port may always have that many connections, so that one full port does not close the others.
+
+    Args:
+        descriptor: The descriptor of the new connection.
+        connections: The number of other connections to the same port.
+    """
+    spare = descriptors_for_connections()
+    margin = max(min(spare, DESCRIPTORS_KEPT) // 8, 8)
+    return connections >= margin and descriptor >= spare + margin
 
 
 def open_as_many_as_allowed() -> None:

@@ -222,7 +222,7 @@ class FramedConnection(asyncio.Protocol):
         self._out_bytes = 0
         self.is_to_be_flushed = False  # its group does so at the end of the turn
         self._error: Exception | None = None
-        self._descriptor = -1  # of its socket, if there is one
+        self.descriptor = -1  # of its socket, if there is one
 
     # What users call
 
@@ -398,8 +398,8 @@ class FramedConnection(asyncio.Protocol):
         transport.set_write_buffer_limits(high=WRITE_HIGH, low=WRITE_LOW)
         group = self._group
         if (sock := transport.get_extra_info("socket")) is not None:
-            self._descriptor = sock.fileno()
-            keep_from_children(self._descriptor)
+            self.descriptor = sock.fileno()
+            keep_from_children(self.descriptor)
         if not self.remote:
             self.remote = describe_peer(transport.get_extra_info("peername"))
         group.connections[self] = None
@@ -407,9 +407,9 @@ class FramedConnection(asyncio.Protocol):
             transport.abort()
         elif self._accept is None:
             self._write_greeting(self._hello)
-        elif len(group.connections) > group.limits.max_connections:
-            group.complain("", self.remote, group.crowded)
-            self._refuse(group.crowded)
+        elif (why := group.why_full(self.descriptor)) is not None:
+            group.complain("", self.remote, why)
+            self._refuse(why)
         else:
             self._timer = self._loop.call_later(group.limits.handshake_timeout, self._on_handshake_deadline)
 
@@ -424,6 +424,8 @@ class FramedConnection(asyncio.Protocol):
         except ProtocolError as error:
             self._fail(error)
             return
+        if self._accept is not None and (self.decoder.is_partial or self in group.frame_deadlines):
+            group.limit_frame_time(self, has_completed_frame=bool(frames))
         if self.decoder.marks or self.decoder.echoes:
             self._take_marks()
         if frames:
@@ -436,6 +438,8 @@ class FramedConnection(asyncio.Protocol):
         echoes, decoder.echoes = decoder.echoes, []
         if marks and self._transport is not None:
             self._transport.write(b"".join(map(encode_echo, marks)))
+            if self._is_full and self.buffered_bytes > self._max_buffered:
+                self._abort_slow_reader()
         if echoes and window is not None:
             for number in echoes:
                 window.echoed(number, self._loop.time())
@@ -463,7 +467,7 @@ class FramedConnection(asyncio.Protocol):
                     _log.exception("on_writable callback failed for %s", self.remote, extra={"remote": self.remote})
 
     def connection_lost(self, exception: Exception | None) -> None:
-        forget(self._descriptor)  # it is closed next
+        forget(self.descriptor)  # it is closed next
         self._release()
         self._cancel_timer()
         self._group.discard(self)
@@ -609,10 +613,8 @@ class FramedConnection(asyncio.Protocol):
             self._transport.close()
 
     def _abort_slow_reader(self) -> None:
-        size = self.buffered_bytes
-        self.abort(
-            TransportError(f"{self.remote} does not read: {size} bytes wait for it, the limit is {self._max_buffered}")
-        )
+        text = f"does not read: {self.buffered_bytes} bytes wait for it, the limit is {self._max_buffered}"
+        self.abort(TransportError(f"{self.remote} {text}"))
 
     def _on_handshake_deadline(self) -> None:
         self._timer = None

@@ -10,10 +10,11 @@ from typing import Protocol
 
 from msgspec import Struct
 
-from copycat.errors import ClosedError, ConfigurationError, TooLargeError
+from copycat.errors import ClosedError, ConfigurationError, ProtocolError, TooLargeError, TransportError
 from copycat.io.transport.frame import MAX_FRAME, MAX_GREETING
 from copycat.io.transport.transport import Connection, TransportStatistics
 from copycat.util.address import Address
+from copycat.util.open_files import is_short_of_descriptors
 
 _log = logging.getLogger(__name__)
 
@@ -21,12 +22,26 @@ SHUTDOWN_GRACE = 1.0
 COMPLAINT_INTERVAL = 60.0
 COMPLAINTS_MAX = 1024
 
+FRAME_SECONDS = 30.0
+PROGRESS_BYTES = 16 << 10
+"""A caller has FRAME_SECONDS to complete a frame, and the time starts again after each PROGRESS_BYTES of it."""
+
+OUT_OF_FILES = "too many connections to all ports together: let the process that listens open more files (ulimit -n)"
+
 
 class GroupedConnection(Protocol):
     """A connection as its group sees it."""
 
     is_established: bool
     is_to_be_flushed: bool  # at the end of this turn, unless `flush` is called before
+    received_bytes: int
+
+    @property
+    def is_receiving(self) -> bool:
+        """Whether a frame has begun to arrive and is not whole yet."""
+
+    def break_off(self, error: TransportError) -> None:
+        """Close in order, because the other side has done something wrong."""
 
     def flush(self) -> None:
         """Write what was sent, if anything was."""
@@ -55,13 +70,21 @@ class Limits(Struct, frozen=True, kw_only=True):
 
 
 class ConnectionGroup:
-    """The connections of one listener, or those dialled from one loop, and their counters."""
+    """The connections of one listener, or those dialled from one loop, and their counters.
 
-    def __init__(self, limits: Limits) -> None:
+    Args:
+        limits: The limits of the group and of each connection.
+        extra_descriptors: How many of the descriptors that are kept for files and members its connections may take.
+    """
+
+    def __init__(self, limits: Limits, extra_descriptors: int = 0) -> None:
         self.limits = limits
+        self._extra_descriptors = extra_descriptors
         self.crowded = f"too many connections (limit {limits.max_connections})"  # what a caller hears beyond that
         self.loop = asyncio.get_running_loop()
         self.connections: dict[GroupedConnection, None] = {}  # in order, so that they end alike each time
+        # For callers that are in the middle of a frame: the timer, and the `received_bytes` at which it starts again.
+        self.frame_deadlines: dict[GroupedConnection, tuple[asyncio.TimerHandle, int]] = {}
         self.accepted = self.refused = self.dialled = 0
         self.frames_in = self.frames_out = 0
         self.bytes_in = self.bytes_out = 0
@@ -85,6 +108,31 @@ class ConnectionGroup:
             protocol_errors=self.protocol_errors,
             connections_unnamed=self.unnamed,
         )
+
+    def why_full(self, descriptor: int) -> str | None:
+        """Return why the connection that was just added, with this descriptor, must be refused; None to accept it."""
+        count = len(self.connections)
+        if count > self.limits.max_connections:
+            return self.crowded
+        extra = self._extra_descriptors
+        return OUT_OF_FILES if is_short_of_descriptors(descriptor - extra, count - 1) else None
+
+    def limit_frame_time(self, connection: GroupedConnection, *, has_completed_frame: bool) -> None:
+        """Start, restart or end the time that a caller has for the rest of a frame, after it has sent some bytes."""
+        if (deadline := self.frame_deadlines.get(connection)) is not None:
+            if connection.is_receiving and not has_completed_frame and connection.received_bytes < deadline[1]:
+                return
+            self._cancel_frame_deadline(connection)
+        if connection.is_receiving:
+            timer = self.loop.call_later(FRAME_SECONDS, self._on_frame_deadline, connection)
+            self.frame_deadlines[connection] = (timer, connection.received_bytes + PROGRESS_BYTES)
+
+    def _on_frame_deadline(self, connection: GroupedConnection) -> None:
+        connection.break_off(ProtocolError(f"did not finish a frame within {FRAME_SECONDS:g} s"))
+
+    def _cancel_frame_deadline(self, connection: GroupedConnection) -> None:
+        if (deadline := self.frame_deadlines.pop(connection, None)) is not None:
+            deadline[0].cancel()
 
     def count_unnamed(self, connection: Connection) -> None:
         """This one has shown no certificate, and was taken because that is optional."""
@@ -114,6 +162,7 @@ class ConnectionGroup:
 
     def discard(self, connection: GroupedConnection) -> None:
         self.connections.pop(connection, None)
+        self._cancel_frame_deadline(connection)
         if not self.connections and self._emptied is not None and not self._emptied.done():
             self._emptied.set_result(None)
 

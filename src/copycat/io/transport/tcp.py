@@ -7,12 +7,13 @@ binding, TLS, and short explanations of failures.
 import asyncio
 import errno
 import logging
-import resource
 import socket
 import ssl
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
+from typing import cast
 from weakref import WeakKeyDictionary
 
 from msgspec import Struct
@@ -21,7 +22,7 @@ from msgspec.structs import replace
 from copycat.errors import NOT_ALLOWED, AuthenticationError, ClosedError, ConfigurationError, HandshakeError
 from copycat.io.transport.connection import FramedConnection, describe_error
 from copycat.io.transport.frame import MAX_FRAME
-from copycat.io.transport.group import ConnectionGroup, GroupedServer, GroupedTransport, Limits
+from copycat.io.transport.group import OUT_OF_FILES, ConnectionGroup, GroupedServer, GroupedTransport, Limits
 from copycat.io.transport.tls import (
     AcceptedTls,
     Credentials,
@@ -32,7 +33,13 @@ from copycat.io.transport.tls import (
 from copycat.io.transport.transport import Accept, Connection, DialError, FrameHandler, Role, TlsSource
 from copycat.util.address import Address
 from copycat.util.loop_thread import on_own_thread
-from copycat.util.open_files import forget, keep_from_children, stop_listening
+from copycat.util.open_files import (
+    descriptors_for_connections,
+    forget,
+    is_short_of_descriptors,
+    keep_from_children,
+    stop_listening,
+)
 from copycat.util.options import Buildable
 from copycat.util.tasks import Way, side_by_side
 
@@ -48,10 +55,6 @@ KEEPALIVE_COUNT = 3
 UNACKNOWLEDGED_MS = 30_000
 
 BACKLOG = 128
-DESCRIPTORS_KEPT = 2 * BACKLOG
-"""What connections leave to files and to what is dialled: a whole backlog is accepted before the first is refused, and
-a member that cannot open a file has to end itself."""
-
 
 PLACES_FOR_MEMBERS = 64
 """So many members are taken beyond the limit of a listener with TLS, so that clients keep none from its cluster."""
@@ -198,7 +201,9 @@ class TcpTransport(GroupedTransport, Buildable):
             group = listening_group(self._limits)
             make_connection = partial(_TcpConnection, group, handler, accept=accept)
         else:
-            group = ConnectionGroup(replace(self._limits, max_connections=limit + PLACES_FOR_MEMBERS))
+            group = ConnectionGroup(
+                replace(self._limits, max_connections=limit + PLACES_FOR_MEMBERS), PLACES_FOR_MEMBERS
+            )
             is_named, turnstile = self._credentials is not None, Turnstile()
             door = _Door(accept, group, limit, is_named=is_named, is_open=self._is_tls_optional)
 
@@ -328,6 +333,9 @@ class _Door:
         is_member = principal is not None and principal.role is Role.MEMBER
         if len(self._group.connections) > self._limit and not is_member:
             raise HandshakeError(f"too many connections (limit {self._limit})")
+        descriptor = cast(FramedConnection, connection).descriptor
+        if not is_member and is_short_of_descriptors(descriptor, len(self._group.connections) - 1):
+            raise HandshakeError(OUT_OF_FILES)
         answer = self._accept(hello, connection)
         if principal is None and self._is_named:
             self._group.count_unnamed(connection)
@@ -455,15 +463,20 @@ def listening_group(limits: Limits) -> ConnectionGroup:
     return group
 
 
-def connections_within(wanted: int) -> int:
-    """Return how many of the `wanted` connections fit into what this process may open besides."""
-    openable, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if openable == resource.RLIM_INFINITY:
-        return wanted
-    return min(wanted, max(openable - DESCRIPTORS_KEPT, openable // 2))
+def connections_within(wanted: int, share: float = 1.0) -> int:
+    """Return how many of the `wanted` connections fit into this share of what the process may open besides."""
+    return max(1, int(min(wanted, share * descriptors_for_connections())))
 
 
 def _set_options(sock: socket.socket) -> None:
+    keep_alive(sock)
+    if hasattr(socket, "TCP_USER_TIMEOUT"):
+        with suppress(OSError):  # the peer is already gone; the event loop will say so
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNACKNOWLEDGED_MS)
+
+
+def keep_alive(sock: socket.socket) -> None:
+    """Have the kernel probe an idle peer, and send small writes without delay."""
     try:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -472,7 +485,6 @@ def _set_options(sock: socket.socket) -> None:
             ("TCP_KEEPALIVE", KEEPALIVE_IDLE_S),  # what macOS calls the same, see its tcp(4)
             ("TCP_KEEPINTVL", KEEPALIVE_INTERVAL_S),
             ("TCP_KEEPCNT", KEEPALIVE_COUNT),
-            ("TCP_USER_TIMEOUT", UNACKNOWLEDGED_MS),
         ):
             if hasattr(socket, name):  # not every platform has all of them
                 sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
