@@ -13,6 +13,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
+from contextlib import suppress
 from typing import Any, Final
 from urllib.parse import quote
 
@@ -36,7 +37,7 @@ from hyperframe.frame import Frame, GoAwayFrame
 
 from copycat.etcd.calls import CallError, told
 from copycat.etcd.messages import Code
-from copycat.io.http import Scope
+from copycat.io.http import HEADER_BYTES_MAX, PROGRESS_BYTES, REQUEST_SECONDS, UNREAD_SECONDS, Scope
 from copycat.io.transport.transport import PRINCIPAL, Principal
 from copycat.util.tasks import TaskOwner
 
@@ -63,11 +64,14 @@ RESETS_MAX: Final = 20_000
 SILENCE_SECONDS: Final = 30.0
 """After so long without a word a client is pinged, and after twice as long it is gone, and what it watched ends."""
 
-HEADER_BYTES_MAX: Final = 1 << 16
-"""Of one call, which is refused with more."""
+STALLED_SECONDS: Final = 2.0
+"""A client that has read no answer for so long gets no further ones once WAITING_BYTES_MAX of them wait."""
+
+UNFINISHED_BYTES_MAX: Final = 2 << 20
+"""Of a frame, or of the frames that carry the headers of one call. h2 checks the size of a frame only at its end."""
 
 TOO_LONG: Final = b"too-long"
-"""A header that stands for all those of such a call."""
+"""A header that stands for all those of a call that has more than HEADER_BYTES_MAX, and is refused."""
 
 Headers = Sequence[tuple[bytes, bytes]]
 
@@ -88,10 +92,13 @@ _PLAIN: Final = "".join(map(chr, range(0x20, 0x7F))).replace("%", "")
 
 
 class GrpcStream:
-    """One request. scope: as ASGI describes it. Its messages come by `message` and `messages`; `send` answers."""
+    """One request. scope: as ASGI describes it. Its messages come by `message` and `messages`.
+
+    `answer` sends the only response, and `send` one of a stream of responses.
+    """
 
     __slots__ = (
-        *("_connection", "_news", "_part", "_turn", "_whole"),
+        *("_connection", "_news", "_part", "_received", "_turn", "_whole"),
         *("has_begun", "id", "is_whole", "scope", "task", "waiting"),
     )
 
@@ -103,6 +110,7 @@ class GrpcStream:
         self.is_whole = False  # nothing more comes
         self.waiting = 0  # bytes that came and were not taken
         self._connection = connection
+        self._received = 0  # bytes
         self._part = bytearray()
         self._whole: deque[bytes] = deque()
         self._news: asyncio.Future[None] | None = None
@@ -112,6 +120,8 @@ class GrpcStream:
         """More of what the client sends. Raises CallError for what is no message."""
         part = self._part
         part += data
+        self._received += len(data)
+        self._wake()
         while len(part) >= PREFIX_BYTES:
             size = int.from_bytes(part[1:PREFIX_BYTES], "big")
             if part[0]:
@@ -124,7 +134,6 @@ class GrpcStream:
                 return
             self._whole.append(bytes(part[PREFIX_BYTES:end]))
             del part[:end]
-            self._wake()
 
     def end(self) -> None:
         """The client has sent all."""
@@ -137,18 +146,37 @@ class GrpcStream:
 
     async def message(self) -> bytes:
         """The only message, once the client has sent all; b"" without one. Who is answered sooner may take that for an
-        error."""
-        while not self.is_whole:
-            await self._wait()
+        error. Raises CallError if the request stalls, or ends in the middle of a message."""
+        if not self.is_whole:
+            await self._wait_for_rest(lambda: self.is_whole)
+        self._check_end()
         return self._next() if self._whole else b""
 
     async def messages(self) -> AsyncIterator[bytes]:
-        """All that come, each as soon as it is whole."""
+        """All that come, each as soon as it is whole. Any time may pass between two. Raises as `message`."""
         while self._whole or not self.is_whole:
             if self._whole:
                 yield self._next()
+            elif self._part:
+                await self._wait_for_rest(lambda: bool(self._whole) or self.is_whole)
             else:
                 await self._wait()
+        self._check_end()
+
+    def _check_end(self) -> None:
+        if self._part:
+            raise CallError(Code.INVALID_ARGUMENT, "grpc: the request ends in the middle of a message")
+
+    async def _wait_for_rest(self, has_arrived: Callable[[], bool]) -> None:
+        """Wait for the rest of what the client has begun to send. Raises CallError if it stalls."""
+        try:
+            while not has_arrived():
+                enough = self._received + PROGRESS_BYTES
+                async with asyncio.timeout(REQUEST_SECONDS):
+                    while not has_arrived() and self._received < enough:
+                        await self._wait()
+        except TimeoutError:
+            raise CallError(Code.UNAVAILABLE, f"the request did not arrive within {REQUEST_SECONDS:g} s") from None
 
     def _next(self) -> bytes:
         message = self._whole.popleft()
@@ -163,7 +191,15 @@ class GrpcStream:
     async def send(self, message: bytes) -> None:
         """Answer with one more message. Waits while the client does not read."""
         async with self._turn:
-            await self._connection.send(self, b"\0" + len(message).to_bytes(4, "big") + message)
+            await self._connection.send(self, _prefixed(message))
+
+    async def answer(self, message: bytes) -> None:
+        """Answer with the only message. Raises CallError if the client does not read it."""
+        await self._connection.send_answer(self, _prefixed(message))
+
+
+def _prefixed(message: bytes) -> bytes:
+    return b"\0" + len(message).to_bytes(4, "big") + message
 
 
 Serve = Callable[[GrpcStream], Coroutine[Any, Any, None]]
@@ -193,6 +229,20 @@ class GrpcConnection(asyncio.Protocol):
         self._resets = 0
         self._silences = 0  # looks since it said something
         self._timer: asyncio.TimerHandle | None = None
+        self._unfinished = 0  # bytes that came since the last whole frame
+        self._frame_timer: asyncio.TimerHandle | None = None  # while there are such bytes
+        self._unread = 0  # bytes of the answers that wait for the client to read
+        self._read_at = 0.0  # when one of those last made progress, or the first began to wait
+
+    @property
+    def is_established(self) -> bool:
+        """Whether the client has sent the preface of HTTP/2, and a frame."""
+        return self._h2.frames_received > 0
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a request is in flight."""
+        return bool(self._streams)
 
     # -- the connection ------------------------------------------------------------------------------------------------
 
@@ -217,8 +267,9 @@ class GrpcConnection(asyncio.Protocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         self._connections.discard(self)
-        if self._timer is not None:
-            self._timer.cancel()
+        for timer in (self._timer, self._frame_timer):
+            if timer is not None:
+                timer.cancel()
         self._streams.clear()
         self._tasks.cancel_all()
 
@@ -258,6 +309,7 @@ class GrpcConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self._silences = 0
+        frames = self._h2.frames_received
         try:
             for event in self._h2.receive_data(data):
                 self._take(event)
@@ -266,6 +318,20 @@ class GrpcConnection(asyncio.Protocol):
             self._close()
         else:
             self._write_soon()
+            if self._h2.frames_received == frames:
+                self._wait_for_frame(len(data))
+            elif self._frame_timer is not None:
+                self._frame_timer.cancel()
+                self._frame_timer = None
+                self._unfinished = 0
+
+    def _wait_for_frame(self, size: int) -> None:
+        """Limit the size and time of a frame, of which `size` more bytes came. Headers count as one frame."""
+        self._unfinished += size
+        if self._unfinished > UNFINISHED_BYTES_MAX:
+            self.transport.abort()
+        elif self._frame_timer is None:
+            self._frame_timer = self._loop.call_later(REQUEST_SECONDS, self.transport.abort)
 
     def _take(self, event: Event) -> None:
         if isinstance(event, DataReceived):
@@ -369,20 +435,55 @@ class GrpcConnection(asyncio.Protocol):
 
     async def send(self, stream: GrpcStream, data: bytes) -> None:
         """Send this, as far as the client reads, and wait for it with the rest."""
-        if not stream.has_begun and stream.id in self._streams:
+        at = 0
+        while (at := self._send_from(stream, data, at)) < len(data):
+            await self._wait_for_room()
+
+    async def send_answer(self, stream: GrpcStream, data: bytes) -> None:
+        """Send the only answer of a call, as `send` does. Raises CallError if the client does not read.
+
+        A watch may wait for its client for any time. Answers may not: each of 10,000 calls could hold megabytes.
+        """
+        at = self._send_from(stream, data, 0)
+        if at == len(data):
+            return
+        if not self._unread:
+            self._read_at = self._loop.time()
+        patience = STALLED_SECONDS if self._unread > WAITING_BYTES_MAX else UNREAD_SECONDS
+        self._unread += len(data)
+        try:
+            while at < len(data):
+                with suppress(TimeoutError):  # a moment at least: it may be this loop that has not read
+                    async with asyncio.timeout(max(self._read_at + patience - self._loop.time(), 0.1)):
+                        await self._wait_for_room()
+                if (sent := self._send_from(stream, data, at)) > at:
+                    at = sent
+                    self._read_at = self._loop.time()
+                elif self._loop.time() >= self._read_at + patience:
+                    raise CallError(Code.RESOURCE_EXHAUSTED, "done, but the client does not read its answers")
+        finally:
+            self._unread -= len(data)
+
+    async def _wait_for_room(self) -> None:
+        self._room = self._room or self._loop.create_future()
+        await asyncio.shield(self._room)
+
+    def _send_from(self, stream: GrpcStream, data: bytes, at: int) -> int:
+        """Send as much of `data[at:]` as there is room for. Returns where the rest begins."""
+        if stream.id not in self._streams:
+            return len(data)
+        if not stream.has_begun:
             stream.has_begun = True
             self._h2.send_headers_of(stream.id, _BEGUN)
-        at = 0
-        while at < len(data) and stream.id in self._streams:
+        while at < len(data):
             room = self._h2.local_flow_control_window(stream.id)
             size = min(len(data) - at, room, self._h2.max_outbound_frame_size)
             if size <= 0 or self._is_full:
-                self._room = self._room or self._loop.create_future()
-                await asyncio.shield(self._room)
-                continue
+                break
             self._h2.send_part(stream.id, data[at : at + size])
             at += size
             self._write_soon()
+        return at
 
     def _write_soon(self) -> None:
         """At the end of the turn, with all else that it has to send."""
@@ -452,6 +553,7 @@ class Http2Connection(H2Connection):
         }
         self.local_settings = Settings(client=False, initial_values=settings)
         self.decoder = RememberingDecoder(READ_BYTES_MAX)
+        self.frames_received = 0  # headers count once, with their continuations
         self._looks_at = CLOSED_MAX
         self._parts: list[bytes] = []
 
@@ -461,6 +563,10 @@ class Http2Connection(H2Connection):
         if len(self.streams) >= self._looks_at:
             self._looks_at = min(2 * super().open_inbound_streams + CLOSED_MAX, STREAMS_MAX)
         return len(self.streams)
+
+    def _receive_frame(self, frame: Frame) -> list[Event]:
+        self.frames_received += 1
+        return super()._receive_frame(frame)
 
     def _receive_goaway_frame(self, frame: GoAwayFrame) -> tuple[list[Frame], list[Event]]:
         """Go on with what is under way when the client says that it will ask no more."""

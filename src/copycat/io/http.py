@@ -24,6 +24,17 @@ TEXT = "text/plain; charset=utf-8"
 JSON = "application/json"
 BODY_BYTES_MAX = 1 << 20
 
+HEADER_BYTES_MAX = 64 << 10
+"""Of one request, with its request line. Browsers send the cookies of everything on localhost, so this is generous."""
+
+REQUEST_SECONDS = 30.0
+PROGRESS_BYTES = 16 << 10
+"""A client has REQUEST_SECONDS to complete a request, and the time starts again after each PROGRESS_BYTES of the body.
+A large value therefore arrives over a slow link, but a request that stalls or trickles does not hold its connection."""
+
+UNREAD_SECONDS = 60.0
+"""How long a response waits for a client that reads none of it."""
+
 PASSED_ON = ("forwarded", "via", "x-real-ip")
 """What proxies add, beside headers that begin with x-forwarded-."""
 

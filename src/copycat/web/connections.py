@@ -1,0 +1,504 @@
+"""Accepts the connections of an HTTP port, and enforces its limits.
+
+uvicorn parses HTTP/1.1 and runs the application, but it does not bound the size of headers, the time to send a request,
+the number of pipelined requests or the number of connections. A `Listener` therefore accepts the sockets itself, so
+that a connection counts from before its TLS handshake. An `HttpConnection` sits between each socket and uvicorn. It
+passes the input on in small pieces, and follows the parser's progress.
+
+Time limits apply only while the server waits for the client. A request may take any time to answer, as a watch does.
+
+Source: RFC 9112, "HTTP/1.1", §7.1, §9.3 and §9.5; RFC 6585, §5.
+"""
+
+import asyncio
+import logging
+import socket
+import ssl
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from http import HTTPStatus
+from math import inf
+from typing import Any, Final, Protocol
+
+from copycat.io.http import (
+    HEADER_BYTES_MAX,
+    PROGRESS_BYTES,
+    REQUEST_SECONDS,
+    TEXT,
+    UNREAD_SECONDS,
+    Receive,
+    Scope,
+    Send,
+)
+from copycat.io.transport.connection import describe_error
+from copycat.io.transport.group import COMPLAINT_INTERVAL
+from copycat.io.transport.tcp import keep_alive
+from copycat.io.transport.transport import PRINCIPAL, Principal, principal_of
+from copycat.util.open_files import is_short_of_descriptors
+from copycat.util.tasks import TaskOwner
+
+_log = logging.getLogger(__name__)
+
+CHECK_SECONDS: Final = 1.0
+"""How often the time limits of all connections are checked. A timer for each request would slow every request."""
+
+ACCEPTS_MAX: Final = 16
+"""Connections accepted in one iteration of the event loop, so that a burst does not delay the open ones."""
+
+PIECE_BYTES: Final = 4 << 10
+"""The parser gets this much at a time. It queues every request that it finds, and each takes about 2 KiB."""
+
+UNPARSED_BYTES_MAX: Final = 64 << 10
+"""Reading pauses when this much input waits for the parser. Until then, a client that disconnects is noticed."""
+
+HTTP2_MARK: Final = b"PRI * HTTP/2"
+
+
+class Http2Protocol(Protocol):
+    """The protocol of a connection on which the client speaks HTTP/2. It limits its own requests."""
+
+    @property
+    def is_established(self) -> bool:
+        """Whether the client has opened the connection properly. Until then, the limit for a request applies."""
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a request is in flight."""
+
+    def data_received(self, data: bytes) -> None:
+        """See `asyncio.Protocol`, whose other methods are called, too."""
+
+
+MakeHttp2 = Callable[[Principal | None, set[Any]], Http2Protocol]
+"""Is given whose certificate the caller has, and uvicorn's connections, to which this one belongs while it is open. As
+they do, it has a `transport` and a `shutdown`, which ends it once all is answered."""
+
+
+class Listener:
+    """Accepts connections from `start` to `close`. Use it on one event loop only.
+
+    At the limit, a new connection replaces the one that has waited longest for its client, so that idle connections
+    cannot lock out a health check. It is refused only if every connection has a request in flight.
+
+    Args:
+        sockets: The listening sockets.
+        server: The `uvicorn.Server` whose application answers. It listens on no socket itself.
+        tls: The context for TLS; None for plain HTTP.
+        http2: Makes the protocol for a client that speaks HTTP/2; None to treat that as an invalid request.
+        connections_max: The number of connections that may be open.
+    """
+
+    def __init__(
+        self,
+        sockets: Sequence[socket.socket],
+        server: Any,
+        *,
+        tls: ssl.SSLContext | None,
+        http2: MakeHttp2 | None,
+        connections_max: int,
+    ) -> None:
+        self.server = server
+        self.http1 = _observed(server.config.http_protocol_class)
+        self.http2 = http2
+        self.connections: set[HttpConnection] = set()
+        self._sockets = sockets
+        self._name = f"port {sockets[0].getsockname()[1]}"
+        self._tls = tls
+        self._connections_max = connections_max
+        self._tasks = TaskOwner("http-handshake")
+        self._timer: asyncio.TimerHandle | None = None
+        self._warned_at = -inf
+
+    def start(self) -> None:
+        """Accept connections, and check their time limits."""
+        for each in self._sockets:
+            each.setblocking(False)
+        self._check()
+
+    def close(self) -> None:
+        """Close the listening sockets, and the connections that have sent nothing yet."""
+        if self._timer is not None:
+            self._timer.cancel()
+        for each in self._sockets:
+            asyncio.get_running_loop().remove_reader(each.fileno())
+            each.close()
+        for connection in list(self.connections):
+            if connection.protocol is None:
+                connection.abort()
+
+    def abort_all(self) -> None:
+        """Close every connection at once."""
+        for connection in list(self.connections):
+            connection.abort()
+
+    def _check(self) -> None:
+        loop = asyncio.get_running_loop()
+        self._timer = loop.call_later(CHECK_SECONDS, self._check)
+        for each in self._sockets:
+            loop.add_reader(each.fileno(), self._accept, each)  # again, in case `_accept` has failed
+        now = loop.time()
+        for connection in list(self.connections):
+            connection.check(now)
+
+    def _accept(self, listening: socket.socket) -> None:
+        for _ in range(ACCEPTS_MAX):
+            try:
+                accepted, _ = listening.accept()
+            except (BlockingIOError, ConnectionAbortedError):
+                return
+            except OSError as error:  # the socket stays readable, so the loop would spin
+                asyncio.get_running_loop().remove_reader(listening.fileno())
+                self._warn(f"cannot accept connections: {describe_error(error)}")
+                return
+            accepted.setblocking(False)
+            count = len(self.connections)
+            is_full = count >= self._connections_max or is_short_of_descriptors(accepted.fileno(), count)
+            if is_full and not self._evict():
+                self._refuse(accepted)
+                return
+            connection = HttpConnection(self, accepted)
+            self.connections.add(connection)
+            self._tasks.start(connection.open(self._tls), name="open")
+            if is_full:
+                return  # the descriptor of the evicted connection is closed in the next iteration
+
+    def _evict(self) -> bool:
+        """Close the connection that has waited longest for its client. Returns whether any connection was waiting."""
+        oldest = min(self.connections, key=HttpConnection.waiting_since)
+        if oldest.waiting_since() == inf:
+            return False
+        self._warn(f"is at its limit of {len(self.connections)} connections, and closes idle ones")
+        oldest.abort()
+        return True
+
+    def _refuse(self, accepted: socket.socket) -> None:
+        count = len(self.connections)
+        self._warn(f"is at its limit of {count} connections, and refuses new ones")
+        with accepted, suppress(OSError):
+            if self._tls is None:
+                accepted.send(_refusal(HTTPStatus.SERVICE_UNAVAILABLE, f"too many connections (limit {count})"))
+
+    def _warn(self, text: str) -> None:
+        now = asyncio.get_running_loop().time()
+        if now - self._warned_at >= COMPLAINT_INTERVAL:
+            self._warned_at = now
+            _log.warning("%s %s: check its clients, and the open-file limit (ulimit -n)", self._name, text)
+
+
+class HttpConnection(asyncio.Protocol):
+    """One accepted connection. It passes everything on to the protocol that the client speaks.
+
+    Attributes:
+        protocol: uvicorn's protocol or an `Http2Protocol`; None until the first bytes say which.
+    """
+
+    def __init__(self, listener: Listener, accepted: socket.socket) -> None:
+        self.protocol: Any = None
+        self._listener = listener
+        self._socket = accepted
+        self._loop = asyncio.get_running_loop()
+        self._transport: Any = None  # until the TLS handshake is done
+        self._is_tls = False
+        self._is_http2 = False
+        self._unparsed = bytearray()
+        self._is_paused = False  # the transport does not read
+        self._is_held = False  # uvicorn wants no more input until the application has taken what there is
+        self._since = self._loop.time()  # when the wait for the client began
+        self._header_bytes = 0  # parsed since the end of the last headers, part of a body, or request
+        self._body_bytes = 0  # parsed since `_since`
+        self._is_in_request = False  # a request has begun to arrive, and is not complete
+        self._is_in_body = False
+        self._received = 0  # complete requests
+        self._answered = 0
+        self._cycles: deque[Any] = deque()  # uvicorn's state of each request that has no complete response yet
+        self._progress = (0, 0, 0)  # as of the last check
+        self._stalled_since = inf
+
+    async def open(self, tls: ssl.SSLContext | None) -> None:
+        """Hand the socket to the event loop, and do the TLS handshake if there is one."""
+        self._is_tls = tls is not None
+        keep_alive(self._socket)  # or the watch of a client whose host has vanished would last forever
+        try:
+            await self._loop.connect_accepted_socket(lambda: self, self._socket, ssl=tls)
+        except OSError as error:
+            _log.debug("a TLS handshake failed: %r", error)
+            self._listener.connections.discard(self)
+
+    def abort(self) -> None:
+        """Close at once, and discard what is not sent yet."""
+        self._listener.connections.discard(self)
+        if self._transport is not None:
+            self._transport.abort()
+            return
+        with suppress(OSError):  # the event loop owns the socket, and closes it when the handshake fails
+            self._socket.shutdown(socket.SHUT_RDWR)
+
+    # -- time limits ---------------------------------------------------------------------------------------------------
+
+    def waiting_since(self) -> float:
+        """Return since when the connection has waited for its client; infinity while the client waits for it."""
+        return self._stalled_since if self._is_busy else self._since
+
+    @property
+    def _is_busy(self) -> bool:
+        if self._is_http2:
+            return bool(self.protocol.is_busy)
+        # The body of a watch or of a lease keep-alive may stay open for as long as its response does.
+        return self._received > self._answered or self._is_held or self._is_responding
+
+    @property
+    def _is_responding(self) -> bool:
+        return bool(self._cycles and self._cycles[0].response_started)
+
+    def check(self, now: float) -> None:
+        """Close the connection if its client has exceeded a time limit."""
+        if self._transport is None:
+            if now - self._since > REQUEST_SECONDS:
+                self.abort()
+            return
+        if self._is_tls and self._transport.is_closing():
+            return  # the event loop limits the shutdown of TLS, and the transport may answer no questions now
+        unsent = self._transport.get_write_buffer_size()
+        progress = (unsent, len(self._unparsed), self._answered)
+        if not (unsent or self._is_paused):
+            self._stalled_since = inf
+        elif progress != self._progress or self._stalled_since == inf:
+            self._stalled_since = now
+        self._progress = progress
+        # A watch may fall behind its events for any time: it continues from the history, and holds one message.
+        is_stream = self._is_responding and self._cycles[0].chunked_encoding and not self._is_paused
+        if now - self._stalled_since > UNREAD_SECONDS and not is_stream:
+            self.abort()
+        elif self._is_busy:
+            self._since = now
+        elif not self._transport.is_closing():
+            self._check_wait(now - self._since)
+
+    def _check_wait(self, seconds: float) -> None:
+        if self._is_in_request:
+            if seconds > REQUEST_SECONDS:
+                self._reject(HTTPStatus.REQUEST_TIMEOUT, f"the request did not arrive within {REQUEST_SECONDS:g} s")
+            return
+        is_idle = self.protocol.is_established if self._is_http2 else self._answered > 0
+        if seconds > (self._listener.server.config.timeout_keep_alive if is_idle else REQUEST_SECONDS):
+            self._transport.close()
+
+    def _reject(self, status: HTTPStatus, text: str) -> None:
+        """Close the connection, with an error response unless the request already has a response."""
+        _log.info("closed the HTTP connection of %s: %s", self._transport.get_extra_info("peername"), text)
+        if self._answered == self._received and not self._is_responding:
+            self._transport.write(_refusal(status, text))
+        self._transport.close()
+
+    # -- what the transport calls --------------------------------------------------------------------------------------
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = transport
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._listener.connections.discard(self)
+        self._unparsed.clear()
+        for cycle in self._cycles:  # uvicorn tells only the last of several pipelined requests
+            cycle.disconnected = True
+            cycle.message_event.set()
+        if self.protocol is not None:
+            self.protocol.connection_lost(error)
+
+    def pause_writing(self) -> None:
+        if self.protocol is not None:
+            self.protocol.pause_writing()
+
+    def resume_writing(self) -> None:
+        if self.protocol is not None:
+            self.protocol.resume_writing()
+
+    def data_received(self, data: bytes) -> None:
+        if self._is_http2:
+            if self.protocol.is_established:
+                self._since = self._loop.time()
+            self.protocol.data_received(data)
+            return
+        self._unparsed += data
+        if self.protocol is None:
+            self._choose_protocol()
+        else:
+            self._parse()
+
+    def _choose_protocol(self) -> None:
+        listener = self._listener
+        first = self._unparsed
+        if listener.http2 is not None and len(first) < len(HTTP2_MARK) and HTTP2_MARK.startswith(first):
+            return
+        tls = self._transport.get_extra_info("ssl_object")
+        principal = None if tls is None else principal_of(tls.getpeercert())
+        if listener.http2 is not None and first.startswith(HTTP2_MARK):
+            self._is_http2 = True
+            self._unparsed = bytearray()
+            self.protocol = listener.http2(principal, listener.server.server_state.connections)
+            self.protocol.connection_made(self._transport)
+            self.protocol.data_received(bytes(first))
+        else:
+            self.protocol = listener.http1(self, listener.server, principal)
+            self.protocol.connection_made(self._transport)
+            self._parse()
+
+    def _parse(self) -> None:
+        """Give the parser the input, but no further requests while one is being answered."""
+        unparsed = self._unparsed
+        transport = self._transport
+        while unparsed and self._received <= self._answered and not self._is_held and not transport.is_closing():
+            piece = bytes(unparsed[: min(PIECE_BYTES, HEADER_BYTES_MAX - self._header_bytes)])
+            del unparsed[: len(piece)]
+            self._header_bytes += len(piece)
+            self.protocol.data_received(piece)
+            if self._header_bytes >= HEADER_BYTES_MAX and not transport.is_closing():
+                what = "chunk extensions or trailers" if self._is_in_body else "request line and headers"
+                text = f"the {what} have more than {HEADER_BYTES_MAX >> 10} KiB"
+                self._reject(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, text)
+        if transport.is_closing():
+            unparsed.clear()
+        elif self._is_paused != (len(unparsed) > UNPARSED_BYTES_MAX):
+            self._is_paused = not self._is_paused
+            (transport.pause_reading if self._is_paused else transport.resume_reading)()
+
+    def _parse_soon(self) -> None:
+        if self._unparsed:
+            self._loop.call_soon(self._parse)
+
+    # -- what uvicorn's protocol calls ---------------------------------------------------------------------------------
+
+    def pause_reading(self) -> None:
+        """Give the parser no more input."""
+        self._is_held = True
+
+    def resume_reading(self) -> None:
+        """Give the parser input again."""
+        self._is_held = False
+        self._parse_soon()
+
+    def on_request_begun(self) -> None:
+        """Note that a request has begun to arrive. Harmless when repeated."""
+        if not self._is_in_request:
+            self._is_in_request = True
+            self._restart_wait()
+
+    def on_headers(self) -> None:
+        """Note the end of a request's headers."""
+        self._header_bytes = 0
+        self._is_in_body = True
+
+    def on_cycle(self, cycle: Any) -> None:
+        """Note uvicorn's state of the request whose headers have just ended."""
+        self._cycles.append(cycle)
+
+    def on_body(self, size: int) -> None:
+        """Note that `size` bytes of a body have arrived."""
+        self._header_bytes = 0
+        self._body_bytes += size
+        if self._body_bytes >= PROGRESS_BYTES:
+            self._restart_wait()
+
+    def on_request_complete(self) -> None:
+        """Note the end of a request."""
+        self._header_bytes = 0
+        self._is_in_request = False
+        self._is_in_body = False
+        self._received += 1
+
+    def on_response_complete(self) -> None:
+        """Note the end of a response, which may come before the end of its request."""
+        self._cycles.popleft()
+        self._answered += 1
+        self._restart_wait()
+        self._parse_soon()
+
+    def _restart_wait(self) -> None:
+        self._since = self._loop.time()
+        self._body_bytes = 0
+
+
+def _observed(protocol: Any) -> Any:
+    """Subclass uvicorn's protocol for httptools or for h11, so that it reports its progress to an `HttpConnection`.
+
+    Its requests also say by `PRINCIPAL` whose certificate the caller has.
+    """
+    import h11  # uvicorn requires it
+
+    class Observed(protocol):  # type: ignore[misc]  # one of two classes
+        app: Any
+        flow: Any
+
+        def __init__(self, connection: HttpConnection, server: Any, principal: Principal | None) -> None:
+            self._connection = connection
+            super().__init__(config=server.config, server_state=server.server_state, app_state={})
+            app = self.app
+
+            async def introduced(scope: Scope, receive: Receive, send: Send) -> None:
+                await app(scope | {PRINCIPAL: principal}, receive, send)
+
+            self.app = introduced
+            if hasattr(self, "conn"):
+                self._next_h11_event = self.conn.next_event
+                self.conn.next_event = self._observe_h11_event
+
+        def connection_made(self, transport: asyncio.BaseTransport) -> None:
+            super().connection_made(transport)
+            # uvicorn resumes reading after each response, however many pipelined requests it has queued.
+            self.flow = type(self.flow)(self._connection)
+
+        @property
+        def cycle(self) -> Any:
+            return self._cycle
+
+        @cycle.setter
+        def cycle(self, cycle: Any) -> None:
+            self._cycle = cycle
+            if cycle is not None:
+                self._connection.on_cycle(cycle)
+
+        def on_response_complete(self) -> None:
+            self._connection.on_response_complete()
+            super().on_response_complete()
+            # The connection has its own idle limit. This timer would outlive a reset connection, by a day for etcd.
+            self._unset_keepalive_if_required()
+
+        def _observe_h11_event(self) -> Any:
+            event = self._next_h11_event()
+            kind = type(event)
+            if kind is h11.Request:
+                self._connection.on_request_begun()
+                self._connection.on_headers()
+            elif kind is h11.Data:
+                self._connection.on_body(len(event.data))
+            elif kind is h11.EndOfMessage:
+                self._connection.on_request_complete()
+            elif event is h11.NEED_DATA and self.conn.trailing_data[0]:
+                self._connection.on_request_begun()
+            return event
+
+        # httptools calls the following methods.
+
+        def on_message_begin(self) -> None:
+            self._connection.on_request_begun()
+            super().on_message_begin()
+
+        def on_headers_complete(self) -> None:
+            self._connection.on_headers()
+            super().on_headers_complete()
+
+        def on_body(self, body: bytes) -> None:
+            self._connection.on_body(len(body))
+            super().on_body(body)
+
+        def on_message_complete(self) -> None:
+            self._connection.on_request_complete()
+            super().on_message_complete()
+
+    return Observed
+
+
+def _refusal(status: HTTPStatus, text: str) -> bytes:
+    """Return a whole response that ends its connection."""
+    headers = f"content-type: {TEXT}\r\ncontent-length: {len(text) + 1}\r\nconnection: close"
+    return f"HTTP/1.1 {status.value} {status.phrase}\r\n{headers}\r\n\r\n{text}\n".encode()
