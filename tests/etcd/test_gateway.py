@@ -319,3 +319,13 @@ def test_a_server_opens_and_closes_it_with_its_own_life() -> None:
         assert told == ["lifespan.startup.complete", "lifespan.shutdown.complete"]
 
     simulate(scenario, members=1, resources=[EtcdStore])
+
+
+def test_a_request_whose_caller_hangs_up_before_its_end_is_not_carried_out() -> None:
+    async def scenario(etcd: Caller) -> None:
+        async with etcd.stream("/v3/kv/put", {"key": text("a"), "value": text("1")}, more=True):
+            await asyncio.sleep(1)
+        await asyncio.sleep(1)
+        assert "kvs" not in await etcd.post("kv/range", key=text("a"))
+
+    on_a_gateway(scenario)

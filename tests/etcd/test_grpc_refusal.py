@@ -16,6 +16,10 @@ PING = b"\x00\x00\x08\x06" + bytes(5) + b"12345678"
 class Transport:
     def __init__(self) -> None:
         self.written = b""
+        self.is_aborted = False
+
+    def abort(self) -> None:
+        self.is_aborted = True
 
     def write(self, data: bytes) -> None:
         self.written += data
@@ -42,6 +46,16 @@ def test_each_call_is_refused_with_the_reason(size: int, caplog: pytest.LogCaptu
     assert b"grpc-status\x0212" in refused
     assert TEXT.encode() in refused
     assert refused.endswith(b"\x00\x00\x08\x06\x01" + bytes(4) + b"12345678")
+    assert not transport.is_aborted
+
+
+def test_a_huge_frame_or_a_caller_that_does_not_read_costs_the_connection() -> None:
+    for offend in (lambda it: it.data_received(PREFACE + b"\xff" * 9), GrpcRefusal.pause_writing):
+        transport = Transport()
+        refusal = GrpcRefusal(set())
+        refusal.connection_made(transport)  # type: ignore[arg-type]  # what it uses of one
+        offend(refusal)
+        assert transport.is_aborted
 
 
 def test_without_h2_http_is_served_and_grpc_refused() -> None:

@@ -302,8 +302,11 @@ class HttpConnection(asyncio.Protocol):
         for cycle in self._cycles:  # uvicorn tells only the last of several pipelined requests
             cycle.disconnected = True
             cycle.message_event.set()
-        if self.protocol is not None:
-            self.protocol.connection_lost(error)
+        # Without reference cycles, the buffers are freed now. A server collects garbage seldom.
+        self._cycles.clear()
+        protocol, self.protocol = self.protocol, None
+        if protocol is not None:
+            protocol.connection_lost(error)
 
     def pause_writing(self) -> None:
         if self.protocol is not None:
@@ -408,7 +411,8 @@ class HttpConnection(asyncio.Protocol):
 
     def on_response_complete(self) -> None:
         """Note the end of a response, which may come before the end of its request."""
-        self._cycles.popleft()
+        if self._cycles:  # unless the connection is lost
+            self._cycles.popleft()
         self._answered += 1
         self._restart_wait()
         self._parse_soon()
@@ -446,6 +450,11 @@ def _observed(protocol: Any) -> Any:
             super().connection_made(transport)
             # uvicorn resumes reading after each response, however many pipelined requests it has queued.
             self.flow = type(self.flow)(self._connection)
+
+        def connection_lost(self, error: Exception | None) -> None:
+            super().connection_lost(error)
+            if hasattr(self, "conn"):
+                del self.conn.next_event  # a reference cycle
 
         @property
         def cycle(self) -> Any:
