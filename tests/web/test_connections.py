@@ -9,6 +9,7 @@ import socket
 import ssl
 from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, suppress
+from math import inf
 from pathlib import Path
 from typing import Any
 
@@ -62,6 +63,11 @@ class Port:
             while (message := await receive())["type"] == "http.request":
                 await send({"type": "http.response.body", "body": message["body"], "more_body": True})
             self.watches -= 1
+        elif scope["path"] == "/events":
+            await send(begin(200, "text/plain"))
+            for _ in range(16):
+                await send({"type": "http.response.body", "body": bytes(1 << 20), "more_body": True})
+            await send({"type": "http.response.body", "body": b"done."})
         elif scope["path"] == "/large":
             self.large_answers += 1
             await answer(send, bytes(1 << 20))
@@ -88,11 +94,11 @@ def read_until(client: socket.socket, text: bytes, count: int = 1) -> bytes:
 
 
 def read_to_end(client: socket.socket) -> bytes:
-    data = b""
+    data = bytearray()
     with suppress(ConnectionError, ssl.SSLError):
         while part := client.recv(1 << 16):
             data += part
-    return data
+    return bytes(data)
 
 
 @pytest.fixture(scope="module")
@@ -103,7 +109,10 @@ def tls(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, ssl.SSLContext]
 
 @pytest.fixture(params=["httptools uvloop plain", "httptools uvloop tls", "h11 asyncio plain", "h11 asyncio tls"])
 async def port(
-    request: pytest.FixtureRequest, tls: tuple[Path, ssl.SSLContext], monkeypatch: pytest.MonkeyPatch
+    request: pytest.FixtureRequest,
+    tls: tuple[Path, ssl.SSLContext],
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
 ) -> AsyncIterator[Port]:
     parser, loop, security = request.param.split()
     pytest.importorskip(parser)
@@ -114,6 +123,7 @@ async def port(
     with port.sockets:
         yield port
     await port.server.stop()
+    assert not [each for each in (*caplog.get_records("call"), *caplog.records) if each.levelname == "ERROR"]
 
 
 Shorten = Callable[[str], None]
@@ -215,12 +225,22 @@ async def test_pipelined_requests_are_all_answered(port: Port) -> None:
 async def test_a_client_that_never_reads_holds_little_and_is_disconnected(port: Port, shorten: Shorten) -> None:
     port.start()
     port.connect(LARGE * 2000)
-    await wait_until(lambda: any(each.waiting_since() < float("inf") for each in port.connections if each._is_paused))
+    await wait_until(lambda: any(each.waiting_since() < inf for each in port.connections if each._is_paused))
     (connection,) = port.connections
     assert port.large_answers < 50
     assert len(connection._cycles) <= connections.PIECE_BYTES // len(LARGE) + 1
     shorten("UNREAD_SECONDS")
     await wait_until(lambda: not port.connections)
+
+
+async def test_a_watch_may_fall_behind_for_longer_than_that(port: Port, shorten: Shorten) -> None:
+    port.start()
+    shorten("UNREAD_SECONDS")
+    client = port.connect(b"GET /events HTTP/1.0\r\n\r\n")
+    await wait_until(lambda: any(each._stalled_since < inf for each in port.connections))
+    port.connect(LARGE * 16)
+    await wait_until(lambda: port.large_answers and len(port.connections) == 1)
+    assert b"done." in read_to_end(client)
 
 
 async def test_a_watch_ends_with_its_client_although_requests_wait_behind_it(port: Port) -> None:

@@ -59,8 +59,8 @@ OPEN_MAX = 10_240
 """How many files macOS lets a process open at most whose hard limit is none, as usual. Source: its setrlimit(2)."""
 
 DESCRIPTORS_KEPT: Final = 256
-"""What connections leave to files and to what is dialled: a whole backlog of 128 is accepted before the first is
-refused, and a member that cannot open a file has to end itself."""
+"""What connections leave to files and to what is dialled: a caller is accepted before it is refused, and a member
+that cannot open a file has to end itself."""
 
 _own: set[int] = set()
 _no_fork = threading.RLock()

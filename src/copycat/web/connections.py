@@ -15,7 +15,7 @@ import logging
 import socket
 import ssl
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from http import HTTPStatus
 from math import inf
@@ -27,6 +27,7 @@ from copycat.io.http import (
     REQUEST_SECONDS,
     TEXT,
     UNREAD_SECONDS,
+    Message,
     Receive,
     Scope,
     Send,
@@ -191,10 +192,12 @@ class HttpConnection(asyncio.Protocol):
 
     Attributes:
         protocol: uvicorn's protocol or an `Http2Protocol`; None until the first bytes say which.
+        is_streaming: Whether a response is being sent in several parts, as that of a watch is.
     """
 
     def __init__(self, listener: Listener, accepted: socket.socket) -> None:
         self.protocol: Any = None
+        self.is_streaming = False
         self._listener = listener
         self._socket = accepted
         self._loop = asyncio.get_running_loop()
@@ -267,8 +270,8 @@ class HttpConnection(asyncio.Protocol):
             self._stalled_since = now
         self._progress = progress
         # A watch may fall behind its events for any time: it continues from the history, and holds one message.
-        is_stream = self._is_responding and self._cycles[0].chunked_encoding and not self._is_paused
-        if now - self._stalled_since > UNREAD_SECONDS and not is_stream:
+        # But while reading is paused, its client could disconnect unnoticed.
+        if now - self._stalled_since > UNREAD_SECONDS and (self._is_paused or not self.is_streaming):
             self.abort()
         elif self._is_busy:
             self._since = now
@@ -439,7 +442,11 @@ def _observed(protocol: Any) -> Any:
             app = self.app
 
             async def introduced(scope: Scope, receive: Receive, send: Send) -> None:
-                await app(scope | {PRINCIPAL: principal}, receive, send)
+                def observed_send(message: Message) -> Awaitable[None]:
+                    connection.is_streaming = message.get("more_body", False)
+                    return send(message)
+
+                await app(scope | {PRINCIPAL: principal}, receive, observed_send)
 
             self.app = introduced
             if hasattr(self, "conn"):

@@ -2,6 +2,8 @@
 
 import asyncio
 import resource
+import socket
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +14,7 @@ from copycat.io.transport import TcpTransport
 from copycat.io.transport.connection import FramedConnection
 from copycat.io.transport.frame import PREAMBLE, encode_frame, encode_mark
 from copycat.io.transport.group import FRAME_SECONDS, PROGRESS_BYTES, ConnectionGroup, Limits
+from copycat.io.transport.tcp import ACCEPTS_MAX, BACKLOG
 from copycat.io.transport.unix import UnixTransport
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from copycat.util.address import Address
@@ -118,3 +121,18 @@ async def test_a_listener_refuses_clients_once_other_ports_have_taken_the_descri
     finally:
         await client.close()
         await member.close()
+
+
+async def test_a_burst_of_callers_waits_in_the_backlog_and_is_accepted_in_small_batches() -> None:
+    transport = TcpTransport()
+    peer = Peer()
+    server = await transport.listen(ANY, peer.accept, peer.handle)
+    with ExitStack() as callers:
+        for _ in range(BACKLOG // 2):
+            callers.enter_context(socket.create_connection((ANY.host, server.address.port), 60))
+        count = 0
+        while count < BACKLOG // 2:
+            await asyncio.sleep(0)
+            assert len(server._group.connections) - count <= ACCEPTS_MAX + 1  # asyncio may take one more
+            count = len(server._group.connections)
+    await transport.close()

@@ -55,6 +55,9 @@ KEEPALIVE_COUNT = 3
 UNACKNOWLEDGED_MS = 30_000
 
 BACKLOG = 128
+ACCEPTS_MAX = 8
+"""Connections that asyncio accepts in one iteration. It takes four iterations to close one that is refused, so a larger
+number would let a burst of callers use up the descriptors that are kept for files."""
 
 PLACES_FOR_MEMBERS = 64
 """So many members are taken beyond the limit of a listener with TLS, so that clients keep none from its cluster."""
@@ -217,9 +220,10 @@ class TcpTransport(GroupedTransport, Buildable):
                 del hosts[1:]  # each would be given another port, and a server has one address
             elif address.host == "::":
                 hosts.append("0.0.0.0")  # so that it means every address of this host
-            listener = await loop.create_server(make_connection, hosts, address.port, backlog=BACKLOG)
+            listener = await loop.create_server(make_connection, hosts, address.port, backlog=ACCEPTS_MAX)
         except (OSError, UnicodeError, OverflowError) as error:
             raise cannot_listen(address, error) from error
+        restore_backlog(listener)
         port = int(listener.sockets[0].getsockname()[1])
         server = TcpServer(self, Address(address.host, port), listener, group)
         self.add_server(server, group)
@@ -452,6 +456,16 @@ class _Dial:
     def _make_connection(self, made: list[FramedConnection]) -> FramedConnection:
         made.append(_TcpConnection(self._group, self._handler, hello=self._hello, remote=str(self._address)))
         return made[-1]
+
+
+def restore_backlog(listener: asyncio.Server) -> None:
+    """Let BACKLOG callers wait. asyncio has one parameter for that and for ACCEPTS_MAX."""
+    for each in listener.sockets:
+        borrowed = socket.socket(each.family, each.type, fileno=each.fileno())
+        try:
+            borrowed.listen(BACKLOG)
+        finally:
+            borrowed.detach()
 
 
 def listening_group(limits: Limits) -> ConnectionGroup:
