@@ -45,14 +45,14 @@ def write_in_background(formatter: logging.Formatter) -> None:
         return b""
 
     errors = None
-    if sys.stderr is not None and sys.stderr is sys.__stderr__:
-        errors = BackgroundWriter(sys.stderr.fileno(), lambda count: notice(count, "stderr").encode())
-        sys.stderr = _as_text(errors, sys.stderr)
-    if sys.stdout is not None and sys.stdout is sys.__stdout__:
-        if errors is not None and os.path.sameopenfile(errors.fileno(), sys.stdout.fileno()):
-            sys.stdout = _as_text(errors, sys.stdout)  # one buffer keeps the lines in order
+    if (stderr := sys.__stderr__) is not None and stderr is sys.stderr:
+        errors = BackgroundWriter(stderr.fileno(), lambda count: notice(count, "stderr").encode())
+        sys.stderr = _as_text(errors, stderr)
+    if (stdout := sys.__stdout__) is not None and stdout is sys.stdout:
+        if errors is not None and os.path.sameopenfile(errors.fileno(), stdout.fileno()):
+            sys.stdout = _as_text(errors, stdout)  # one buffer keeps the lines in order
         else:
-            sys.stdout = _as_text(BackgroundWriter(sys.stdout.fileno(), report_on_stderr), sys.stdout)
+            sys.stdout = _as_text(BackgroundWriter(stdout.fileno(), report_on_stderr), stdout)
 
 
 def _as_text(writer: Any, original: TextIO) -> TextIO:
