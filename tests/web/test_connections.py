@@ -233,13 +233,16 @@ async def test_a_client_that_never_reads_holds_little_and_is_disconnected(port: 
     await wait_until(lambda: not port.connections)
 
 
-async def test_a_watch_may_fall_behind_for_longer_than_that(port: Port, shorten: Shorten) -> None:
+async def test_a_watch_may_fall_behind_for_longer_than_that(
+    port: Port, shorten: Shorten, monkeypatch: pytest.MonkeyPatch
+) -> None:
     port.start()
     shorten("UNREAD_SECONDS")
     client = port.connect(b"GET /events HTTP/1.0\r\n\r\n")
     await wait_until(lambda: any(each._stalled_since < inf for each in port.connections))
     port.connect(LARGE * 16)
     await wait_until(lambda: port.large_answers and len(port.connections) == 1)
+    monkeypatch.setattr(connections, "UNREAD_SECONDS", 1000)  # for the last part, which ends the stream
     assert b"done." in read_to_end(client)
 
 
