@@ -7,12 +7,13 @@ binding, TLS, and short explanations of failures.
 import asyncio
 import errno
 import logging
-import resource
 import socket
 import ssl
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
+from typing import cast
 from weakref import WeakKeyDictionary
 
 from msgspec import Struct
@@ -21,7 +22,7 @@ from msgspec.structs import replace
 from copycat.errors import NOT_ALLOWED, AuthenticationError, ClosedError, ConfigurationError, HandshakeError
 from copycat.io.transport.connection import FramedConnection, describe_error
 from copycat.io.transport.frame import MAX_FRAME
-from copycat.io.transport.group import ConnectionGroup, GroupedServer, GroupedTransport, Limits
+from copycat.io.transport.group import OUT_OF_FILES, ConnectionGroup, GroupedServer, GroupedTransport, Limits
 from copycat.io.transport.tls import (
     AcceptedTls,
     Credentials,
@@ -32,7 +33,13 @@ from copycat.io.transport.tls import (
 from copycat.io.transport.transport import Accept, Connection, DialError, FrameHandler, Role, TlsSource
 from copycat.util.address import Address
 from copycat.util.loop_thread import on_own_thread
-from copycat.util.open_files import forget, keep_from_children, stop_listening
+from copycat.util.open_files import (
+    descriptors_for_connections,
+    forget,
+    is_short_of_descriptors,
+    keep_from_children,
+    stop_listening,
+)
 from copycat.util.options import Buildable
 from copycat.util.tasks import Way, side_by_side
 
@@ -48,10 +55,9 @@ KEEPALIVE_COUNT = 3
 UNACKNOWLEDGED_MS = 30_000
 
 BACKLOG = 128
-DESCRIPTORS_KEPT = 2 * BACKLOG
-"""What connections leave to files and to what is dialled: a whole backlog is accepted before the first is refused, and
-a member that cannot open a file has to end itself."""
-
+ACCEPTS_MAX = 8
+"""Connections that asyncio accepts in one iteration. It takes four iterations to close one that is refused, so a larger
+number would let a burst of callers use up the descriptors that are kept for files."""
 
 PLACES_FOR_MEMBERS = 64
 """So many members are taken beyond the limit of a listener with TLS, so that clients keep none from its cluster."""
@@ -198,7 +204,9 @@ class TcpTransport(GroupedTransport, Buildable):
             group = listening_group(self._limits)
             make_connection = partial(_TcpConnection, group, handler, accept=accept)
         else:
-            group = ConnectionGroup(replace(self._limits, max_connections=limit + PLACES_FOR_MEMBERS))
+            group = ConnectionGroup(
+                replace(self._limits, max_connections=limit + PLACES_FOR_MEMBERS), PLACES_FOR_MEMBERS
+            )
             is_named, turnstile = self._credentials is not None, Turnstile()
             door = _Door(accept, group, limit, is_named=is_named, is_open=self._is_tls_optional)
 
@@ -212,9 +220,10 @@ class TcpTransport(GroupedTransport, Buildable):
                 del hosts[1:]  # each would be given another port, and a server has one address
             elif address.host == "::":
                 hosts.append("0.0.0.0")  # so that it means every address of this host
-            listener = await loop.create_server(make_connection, hosts, address.port, backlog=BACKLOG)
+            listener = await loop.create_server(make_connection, hosts, address.port, backlog=ACCEPTS_MAX)
         except (OSError, UnicodeError, OverflowError) as error:
             raise cannot_listen(address, error) from error
+        restore_backlog(listener)
         port = int(listener.sockets[0].getsockname()[1])
         server = TcpServer(self, Address(address.host, port), listener, group)
         self.add_server(server, group)
@@ -328,6 +337,9 @@ class _Door:
         is_member = principal is not None and principal.role is Role.MEMBER
         if len(self._group.connections) > self._limit and not is_member:
             raise HandshakeError(f"too many connections (limit {self._limit})")
+        descriptor = cast(FramedConnection, connection).descriptor
+        if not is_member and is_short_of_descriptors(descriptor, len(self._group.connections) - 1):
+            raise HandshakeError(OUT_OF_FILES)
         answer = self._accept(hello, connection)
         if principal is None and self._is_named:
             self._group.count_unnamed(connection)
@@ -446,6 +458,16 @@ class _Dial:
         return made[-1]
 
 
+def restore_backlog(listener: asyncio.Server) -> None:
+    """Let BACKLOG callers wait. asyncio has one parameter for that and for ACCEPTS_MAX."""
+    for each in listener.sockets:
+        borrowed = socket.socket(each.family, each.type, fileno=each.fileno())
+        try:
+            borrowed.listen(BACKLOG)
+        finally:
+            borrowed.detach()
+
+
 def listening_group(limits: Limits) -> ConnectionGroup:
     """Make a group for as many callers as fit into what this process may open besides."""
     within = connections_within(limits.max_connections)
@@ -455,15 +477,20 @@ def listening_group(limits: Limits) -> ConnectionGroup:
     return group
 
 
-def connections_within(wanted: int) -> int:
-    """Return how many of the `wanted` connections fit into what this process may open besides."""
-    openable, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if openable == resource.RLIM_INFINITY:
-        return wanted
-    return min(wanted, max(openable - DESCRIPTORS_KEPT, openable // 2))
+def connections_within(wanted: int, share: float = 1.0) -> int:
+    """Return how many of the `wanted` connections fit into this share of what the process may open besides."""
+    return max(1, int(min(wanted, share * descriptors_for_connections())))
 
 
 def _set_options(sock: socket.socket) -> None:
+    keep_alive(sock)
+    if hasattr(socket, "TCP_USER_TIMEOUT"):
+        with suppress(OSError):  # the peer is already gone; the event loop will say so
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNACKNOWLEDGED_MS)
+
+
+def keep_alive(sock: socket.socket) -> None:
+    """Have the kernel probe an idle peer, and send small writes without delay."""
     try:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -472,7 +499,6 @@ def _set_options(sock: socket.socket) -> None:
             ("TCP_KEEPALIVE", KEEPALIVE_IDLE_S),  # what macOS calls the same, see its tcp(4)
             ("TCP_KEEPINTVL", KEEPALIVE_INTERVAL_S),
             ("TCP_KEEPCNT", KEEPALIVE_COUNT),
-            ("TCP_USER_TIMEOUT", UNACKNOWLEDGED_MS),
         ):
             if hasattr(socket, name):  # not every platform has all of them
                 sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
