@@ -1,5 +1,6 @@
 """What a member says of itself: its last hour, and what is wrong with it."""
 
+import asyncio
 from types import SimpleNamespace
 from typing import Any
 
@@ -17,6 +18,7 @@ from copycat.raft.server.status import (
     ProblemList,
     quantile_ms,
 )
+from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from copycat.util.clock import SystemClock
 from copycat.util.statistics import Histogram
 
@@ -281,3 +283,14 @@ def test_the_worst_comes_first() -> None:
     problems.judge()
     shown = [each.name for each in problems.current]
     assert shown == [name for name, kind in KINDS.items() if not kind.begins_after]
+
+
+def test_an_idle_member_that_is_the_only_voter_is_always_ready() -> None:
+    async def scenario(cluster: SimulatedCluster) -> set[str | None]:
+        node, reasons = cluster.nodes["a"], set()
+        for _ in range(50):
+            await asyncio.sleep(0.13)
+            reasons.add(node.host.call(node.server.status).why_not_ready)
+        return reasons
+
+    assert simulate(scenario, members=1) == {None}
