@@ -16,12 +16,17 @@ _EVERY = Right.READ | Right.WRITE | Right.CREATE | Right.LOCK
 @dataclass(frozen=True, slots=True)
 class Grants:
     """The permissions in force: the mode; the rights by user and path, "" for everywhere; the numbers of revoked
-    certificates, and whose they were; whether clients of etcd need a right also while no user has one there."""
+    certificates, and whose they were; whether clients of etcd need a right also while no user has one there.
+
+    A number may be revoked for several users. `revoked` has only the latest of them; `revoked_certificates` has every
+    pair of user and number.
+    """
 
     mode: Mode
     users: dict[str, dict[str, Right]]
     revoked: dict[str, str]
     etcd_stays_closed: bool = field(default=False, repr=False)  # whose text is that of earlier releases
+    revoked_certificates: list[tuple[str, str]] = field(default_factory=list, repr=False, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,6 +125,9 @@ class Access:
         """Revoke a certificate, by its number in hexadecimal: it is refused from now on.
 
         user: whose it is; `member/a` for a member's. Others of the same name stay valid.
+
+        A revocation cannot be undone. Until every member runs 0.10 and the level has risen, revoking the same number
+        for a second user raises ConfigurationError.
         """
         await self._do(Act.REVOKE_CERTIFICATE, user, serial)
 
@@ -187,7 +195,10 @@ class Access:
             name.partition("/")[2]: {path: Right(rights) for path, rights in grants.items()}
             for name, grants in found["grants"].items()
         }
-        return Grants(Mode(found["mode"]), users, found["revoked"], found.get("etcd_stays_closed", False))
+        revoked = found["revoked"]
+        earlier = found.get("revoked_earlier", {})
+        certificates = [(name, serial) for serial, last in revoked.items() for name in (*earlier.get(serial, ()), last)]
+        return Grants(Mode(found["mode"]), users, revoked, found.get("etcd_stays_closed", False), certificates)
 
     async def log(self) -> AccessLog:
         """Read who did what, and what was refused."""

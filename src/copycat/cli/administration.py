@@ -100,7 +100,8 @@ show       list what is granted
 log        list who changed permissions, members and backups, and what was refused, in order of time (UTC)
 open-etcd  let in all clients of etcd again, after the last right at the path etcd was revoked
 
-JSON: mode; of show also grants, revoked and etcd_stays_closed, of log acts and refusals; of open-etcd nothing.
+JSON: mode; of show also grants, revoked (by number, the latest user), revoked_certificates (every user and serial, if
+there are any) and etcd_stays_closed; of log acts and refusals; of open-etcd nothing.
 
 {STATUSES}"""
 
@@ -156,7 +157,7 @@ def describe(grants: Grants) -> str:
     lines = [f"permissions: {grants.mode}"]
     if rows:
         lines.append(table(["user", "path", "rights"], rows))
-    lines += [f"revoked: certificate {serial} of {in_line(name)}" for serial, name in grants.revoked.items()]
+    lines += [f"revoked: certificate {serial} of {in_line(name)}" for name, serial in grants.revoked_certificates]
     if grants.etcd_stays_closed:
         lines.append("clients of etcd need a right at etcd, also while no user has one")
     return "\n".join(lines)
@@ -189,10 +190,12 @@ def _rows(grants: Grants) -> list[tuple[str, str, int]]:
 
 def _facts(grants: Grants) -> dict[str, Any]:
     granted = [{"user": user, "path": path, "rights": names_of(each).split(",")} for user, path, each in _rows(grants)]
+    certificates = [{"user": user, "serial": serial} for user, serial in grants.revoked_certificates]
     return {
         "mode": grants.mode,
         "grants": granted,
         "revoked": grants.revoked,
+        **({"revoked_certificates": certificates} if certificates else {}),
         "etcd_stays_closed": grants.etcd_stays_closed,
     }
 

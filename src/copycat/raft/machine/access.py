@@ -242,6 +242,9 @@ FREE_WHILE_OFF: Final = frozenset({Act.MEMBERS, Act.BACKUP, Act.END_SESSION, Act
 ONLY_SHOWING: Final = frozenset({Act.SHOW, Act.LOG, Act.QUOTAS})
 """Acts that change nothing."""
 
+CHANGING_RULES: Final = frozenset({Act.GRANT, Act.REVOKE, Act.REVOKE_CERTIFICATE, Act.MODE, Act.OPEN_ETCD})
+"""Acts that change who may do what."""
+
 ACTS_MAX: Final = 1000
 
 _PART_COUNT: Final = 500  # sessions in a part of a snapshot
@@ -267,6 +270,7 @@ class AccessMachine(StateMachine, name="copycat.access"):
         self.mode = Mode.OFF.value
         self.grants: dict[str, dict[str, int]] = {}  # by user and path; replaced, never changed
         self.revoked: dict[str, str] = {}  # by number of the certificate, whose it was
+        self.revoked_earlier: dict[str, list[str]] = {}  # by number, the other users for whom it is revoked
         self.owners: dict[int, Caller] = {}  # by session
         self.left: set[int] = set()  # sessions that no leader answers any more
         self.etcd_stays_closed = False  # to callers without a right there, although no user has one
@@ -294,7 +298,17 @@ class AccessMachine(StateMachine, name="copycat.access"):
 
     def is_revoked(self, caller: Caller) -> bool:
         """Whether the caller's certificate was revoked."""
-        return bool(self.revoked) and self.revoked.get(caller.serial) == caller.name
+        return caller.serial in self.revoked and caller.name in self.revoked_for(caller.serial)
+
+    def revoked_for(self, serial: str) -> list[str]:
+        """Return the users for whom this serial number is revoked. Two authorities may issue the same number."""
+        return [*self.revoked_earlier.get(serial, ()), self.revoked[serial]] if serial in self.revoked else []
+
+    @property
+    def rules_index(self) -> int:
+        """A log index at or after the last change of the mode, the grants or the revocations; 0 if there was none."""
+        oldest = self.acts[0][0] if len(self.acts) >= ACTS_MAX else 0  # older acts are forgotten
+        return next((act[0] for act in reversed(self.acts) if act[4] in CHANGING_RULES), oldest)
 
     def administers(self, caller: Caller) -> bool:
         """Whether the caller may change users and rights, whatever the mode."""
@@ -441,6 +455,9 @@ class AccessMachine(StateMachine, name="copycat.access"):
 
     def _revoke_certificate(self, user: str, serial: str) -> None:
         name, serial = _checked_name(user), _checked_serial(serial)
+        others = [each for each in self.revoked_for(serial) if each != name]
+        if others and self._has(Level.REVOCATIONS_KEPT):
+            self.revoked_earlier = {**self.revoked_earlier, serial: others}
         self.revoked = {**self.revoked, serial: name}
         self._leave(self.is_revoked)
         self.renew()
@@ -488,6 +505,8 @@ class AccessMachine(StateMachine, name="copycat.access"):
 
     def _show(self) -> dict[str, Any]:
         found = {"mode": self.mode, "grants": self.grants, "revoked": self.revoked}
+        if self.revoked_earlier:
+            found["revoked_earlier"] = self.revoked_earlier
         return {**found, "etcd_stays_closed": True} if self.etcd_stays_closed else found
 
     def _log(self) -> dict[str, Any]:
@@ -504,13 +523,16 @@ class AccessMachine(StateMachine, name="copycat.access"):
     # -- snapshots ---------------------------------------------------------------------------------------------------
 
     def snapshot(self) -> Iterator[Any]:
-        """Mode, grants, revoked certificates, acts, quotas, and true if etcd stays closed: the last two only as far as
-        needed; then rows of sessions: id, whose, certificate, whether left."""
+        """Mode, grants, revoked certificates, acts, quotas, whether etcd stays closed, and earlier revocations of the
+        same numbers: the last three only as far as needed; then rows of sessions: id, whose, certificate, whether left.
+        """
         owners, left = self.owners.copy(), self.left.copy()
         rows = ((session_id, *owner, session_id in left) for session_id, owner in owners.items())
         parts = iter(lambda: [each for row in islice(rows, _PART_COUNT) for each in row], [])
         quotas = self._show_quotas()["quotas"]
-        later = [quotas, True] if self.etcd_stays_closed else [quotas] if quotas else []  # unknown to earlier releases
+        later = [quotas, self.etcd_stays_closed, self.revoked_earlier]
+        while later and not later[-1]:  # earlier releases must get exactly the fields that they write
+            later.pop()
         return chain([[self.mode, self.grants, self.revoked, self.acts, *later]], parts)
 
     def restore(self, parts: Iterable[Any]) -> None:
@@ -518,7 +540,8 @@ class AccessMachine(StateMachine, name="copycat.access"):
         rows = iter(parts)
         self.mode, self.grants, self.revoked, self.acts, *later = next(rows)
         self.quotas = {team: Quota(*numbers) for team, numbers in later[0].items()} if later else {}
-        self.etcd_stays_closed = len(later) > 1
+        self.etcd_stays_closed = len(later) > 1 and later[1]
+        self.revoked_earlier = later[2] if len(later) > 2 else {}
         for part in rows:
             fields = iter(part)
             for session_id, name, serial, is_left in zip(*[fields] * 4, strict=True):

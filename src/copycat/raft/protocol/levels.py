@@ -40,6 +40,7 @@ class Level(enum.IntEnum):
     ETCD_STAYS_CLOSED = 17  # clients of etcd still need a right when the last one at their keys was taken away
     TIMERS_IN_PARTS = 18  # a block fires so many timers at most; those that are left fire with the next blocks
     METRICS_RIGHT = 19  # users can be given the right to read metrics, which shows them nothing else
+    REVOCATIONS_KEPT = 20  # revoking a serial number for a second user keeps it revoked for the first
 
 
 NEWEST = max(Level)

@@ -49,9 +49,8 @@ def why_not_meant(
     match act, [*arguments]:
         case Act.GRANT, [str(), str(path), _]:
             return _why_no_place(path, paths)
-        case Act.REVOKE_CERTIFICATE, [str(user), str(serial)]:
-            return _why_no_certificate(Caller(full_name(user), plain_serial(serial)), access, callers)
-    return ""
+    meant = _certificate_in(act, arguments)
+    return "" if meant is None else _why_no_certificate(meant, access, callers)
 
 
 def _why_no_place(path: str, paths: Iterable[str]) -> str:
@@ -70,16 +69,20 @@ def _why_no_place(path: str, paths: Iterable[str]) -> str:
 
 
 def _why_no_certificate(meant: Caller, access: AccessMachine, callers: Iterable[Caller]) -> str:
-    """The log keeps one name for each number. So a wrong one would have no effect, or undo an earlier revocation."""
+    """A revocation under a wrong name would leave the certificate valid."""
     shown = shown_by(meant.serial, access, callers)
-    if meant.name in shown:
-        return ""
-    if shown:
-        return f"certificate {meant.serial} is that of {', '.join(sorted(shown))}, and not of {meant.name}"
-    before = access.revoked.get(meant.serial, meant.name)
-    if before != meant.name and before in access.grants:
-        return f"certificate {meant.serial} is revoked already, as that of {before}"
+    valid = shown.difference(access.revoked_for(meant.serial))
+    if valid and meant.name not in shown:
+        return f"certificate {meant.serial} is that of {', '.join(sorted(valid))}, and not of {meant.name}"
     return ""
+
+
+def _certificate_in(act: str, arguments: Sequence[object]) -> Caller | None:
+    """Return the certificate that an act revokes; None for any other act."""
+    match act, [*arguments]:
+        case Act.REVOKE_CERTIFICATE, [str(user), str(serial)]:
+            return Caller(full_name(user), plain_serial(serial))
+    return None
 
 
 def shown_by(serial: str, access: AccessMachine, callers: Iterable[Caller]) -> set[str]:
@@ -109,6 +112,7 @@ class Administration:
         self._callers = callers
         self._confirm = confirm
         self._waiting: deque[Callable[[AdministrationDone], None]] = deque()  # in the order of the log
+        self._revoking: list[Caller] = []  # certificates in the revocations of administrators that are in flight
         self._told: set[LackedRight] = set()
         self._last: tuple[object, ...] = ()  # the latest act, and what came of it
         self.deeds: list[str] = []
@@ -124,7 +128,14 @@ class Administration:
         if asked.act == Act.QUOTAS and not access.is_revoked(origin.caller):
             self._confirm(origin, partial(self._tell_usage, admission, origin, request))
             return
-        if access.administers(origin.caller):  # others are refused by the log, which keeps that they tried
+        certificate = _certificate_in(asked.act, asked.arguments)
+        administers = access.administers(origin.caller)
+        if certificate is not None and not admission.knows(Level.REVOCATIONS_KEPT):
+            refusal = self._refusal_to_replace(certificate, administers=administers)
+            if refusal is not None:
+                self._confirm(origin, partial(answer, origin, request, refusal))
+                return
+        if administers:  # others are refused by the log, which keeps that they tried
             paths = (host.path for host in hosts.values())
             if why := why_not_meant(asked.act, asked.arguments, access, paths, self._callers()):
                 refusal = AccessOutcome(error=one_line(why), is_final=True)
@@ -134,6 +145,8 @@ class Administration:
                 admission.name_owners()
 
         def tell(done: AdministrationDone) -> None:
+            if certificate is not None and administers:
+                self._revoking.remove(certificate)
             is_final = done.refusal is not None and not _may_pass(done)
             found = done.found
             if asked.act == Act.LOG and found is not None:  # each member knows of other refusals
@@ -143,6 +156,33 @@ class Administration:
             answer(origin, request, AccessOutcome(done.index, why_refused(done), is_final, found))
 
         self.note(admission, origin.caller, asked.act, asked.arguments, tell)
+        if certificate is not None and administers:
+            self._revoking.append(certificate)
+
+    def _refusal_to_replace(self, meant: Caller, *, administers: bool) -> AccessOutcome | None:
+        """Refuse a revocation that could replace another one, as it would below Level.REVOCATIONS_KEPT.
+
+        Args:
+            meant: The certificate to revoke.
+            administers: Whether the caller may administer, by the acts that are applied.
+
+        Returns:
+            The refusal, or None if the revocation may go into the log.
+        """
+        retry = AccessOutcome(error="another act of administration is in flight")
+        if not administers:
+            return retry if self._waiting else None  # an act in flight may give this caller the right
+        if any(each.serial == meant.serial and each != meant for each in self._revoking):
+            return retry
+        before = self._state.executor.access.revoked.get(meant.serial, meant.name)
+        if before == meant.name:
+            return None
+        why = (
+            f"certificate {meant.serial} is revoked already, as that of {before}, and not every member can keep a "
+            f"second name for it yet: `copycat status` says who holds the level of copycat back. Until it rises, take "
+            f"the rights of {meant.name} away with `copycat revoke`"
+        )
+        return AccessOutcome(error=one_line(why), is_final=True)
 
     def _tell_usage(self, admission: Admission, origin: Origin, request: int) -> None:
         """Answer with the quotas that the caller may see, and their use. Any team may ask, so it costs no entry."""
@@ -229,6 +269,7 @@ class Administration:
     def forget(self) -> None:
         """This server leads no more."""
         self._waiting.clear()
+        self._revoking.clear()
         self._told.clear()
 
 
