@@ -6,6 +6,8 @@ Source: etcd 3.4 and 3.5, `rpc.proto` with its HTTP annotations, `v3lock.proto`,
 import asyncio
 import random as random_module
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from copy import copy
 from functools import lru_cache
 from ipaddress import ip_address
 from typing import Final
@@ -15,6 +17,7 @@ from copycat.errors import ConfigurationError
 from copycat.etcd.calls import CallError, EtcdCalls, Message, Tell
 from copycat.etcd.machine import KEPT_MAX
 from copycat.etcd.messages import Code
+from copycat.etcd.session import StoreSession, StreamSession, UndecidedError
 from copycat.handle import Copycat
 from copycat.io.http import Scope, header, host_of, is_near
 from copycat.io.transport.transport import PRINCIPAL, Principal
@@ -33,7 +36,12 @@ RIGHTS: Final[dict[str | None, Right]] = {
 }
 """What calls need, by their names. Others tell nothing of the keys."""
 
+STREAMS: Final = ("watch", "lease/keepalive", "election/observe")
+"""Calls that keep reading or writing for as long as the caller stays."""
+
 CHECK_SECONDS: Final = 5.0
+RETRY_SECONDS: Final = 0.1
+"""The pause before the rights of a caller are checked again, while events wait for that."""
 
 
 class EtcdService:
@@ -88,7 +96,18 @@ class EtcdService:
         Raises CallError, and whatever `check` raises, for who must not use this; CallError while it is not open.
         """
         self._check_caller(scope, names_host)
-        return await self._calls_for(scope, RIGHTS.get(call, NO_RIGHT))
+        needed = RIGHTS.get(call, NO_RIGHT)
+        calls = await self._calls_for(scope, needed)
+        if call not in STREAMS or self._check is None:
+            return calls
+
+        async def find_session() -> StoreSession:
+            return (await self._calls_for(scope, needed))._session
+
+        stream = copy(calls)
+        stream._session = StreamSession(find_session)  # type: ignore[assignment]  # streams use only its `call`
+        stream._list()
+        return stream
 
     async def _calls_for(self, scope: Scope, needed: Right) -> EtcdCalls:
         cc = None if self._check is None else await self._check(scope, needed)
@@ -124,17 +143,22 @@ class EtcdService:
         return tell if self._check is None else tell_if_allowed
 
     async def _check_at(self, revision: int, scope: Scope, call: str) -> None:
-        """Raise what refuses a request, asked once for each caller and revision."""
+        """Raise what refuses a request, asked once for each caller and revision. Wait while that is not known."""
         caller = scope.get(PRINCIPAL)
-        if self._checked.get(caller) != revision:
-            await (await self._calls_for(scope, RIGHTS[call])).check()
-            self._checked[caller] = revision
+        while self._checked.get(caller) != revision:
+            try:
+                await (await self._calls_for(scope, RIGHTS[call])).check()
+            except UndecidedError:
+                await asyncio.sleep(RETRY_SECONDS)
+            else:
+                self._checked[caller] = revision
 
     async def keep_checking(self, scope: Scope, call: str) -> None:
         """Raise, as soon as it is seen, what refuses a request that lasts."""
         while self._check is not None:
             await asyncio.sleep(CHECK_SECONDS)
-            await (await self._calls_for(scope, RIGHTS[call])).check()
+            with suppress(UndecidedError):  # a request outlasts an outage, during which it reads and writes nothing
+                await (await self._calls_for(scope, RIGHTS[call])).check()
 
 
 @lru_cache(maxsize=1024)

@@ -55,6 +55,10 @@ class NotLedError(RetryableError):
     """There is no leader, so nothing was sent."""
 
 
+class UndecidedError(RetryableError):
+    """No leader has confirmed the rights of a caller, who is neither admitted nor refused."""
+
+
 def open_beside(cc: Copycat, timeout: float | None) -> tuple[RaftClient, Copycat]:
     """Another session on the cluster and the namespace of `cc`, to be opened on whichever loop needs it: the client,
     and the Copycat on it.
@@ -198,6 +202,7 @@ class CallerSession(StoreSession):
 
     async def open(self, urls: Sequence[str] = ()) -> EtcdStore:
         """Begin the session. Raises as `Copycat.open` does."""
+        await self._gateway.store()  # without a leader, fail after a second as any other request does
         await self._client.open(ANSWER_SECONDS)
         self._seen = await self._gateway.store()
         self._store = self._seen.as_client(self._client)
@@ -229,6 +234,25 @@ class CallerSession(StoreSession):
         self._give_up(store, f"{PATH!r} was made again")
 
     async def check(self) -> None:
-        """Raise PermissionDeniedError if the caller may not read any more, as far as this member knows."""
-        with suppress(RetryableError, IndeterminateError, SessionError, TimeoutError, UnknownResourceError):
+        """Raise PermissionDeniedError if the caller may not read any more, UndecidedError if that is not known."""
+        try:
             await self.call(lambda store: store.with_consistency(ConsistencyLevel.SERIALIZABLE).size())
+        except (RetryableError, IndeterminateError, SessionError, TimeoutError, UnknownResourceError) as error:
+            raise UndecidedError(str(error)) from error
+
+
+class StreamSession:
+    """Does each operation of a stream in the session that is right for its caller at that moment.
+
+    A stream may have begun in the gateway's own session, before its caller needed any right.
+
+    Args:
+        find: Returns that session, or raises what refuses the caller.
+    """
+
+    def __init__(self, find: Callable[[], Awaitable[StoreSession]]) -> None:
+        self._find = find
+
+    async def call(self, start: Callable[[EtcdStore], Awaitable[T]]) -> T:
+        """See `StoreSession.call`."""
+        return await (await self._find()).call(start)

@@ -1,8 +1,8 @@
 """The application that `copycat server --http` serves: health, metrics, runbooks and, at all other paths, the
 console. And that of `--metrics`, for other hosts: metrics for those who have the right, and runbooks."""
 
-from collections.abc import Callable
-from typing import Final, TypeVar
+from collections.abc import Callable, Coroutine
+from typing import Any, Final, TypeVar
 
 from copycat.errors import NOT_ALLOWED, AuthenticationError, ClosedError
 from copycat.handle import HEALTH_SECONDS
@@ -160,28 +160,36 @@ class WatchedServer:
         return as_text(await self._ask(read))
 
     async def require_right(self, principal: Principal) -> None:
-        """Refuse whom the member's own port refuses, and who may not read metrics."""
+        """Refuse whom the member's own port refuses, and who may not read metrics. A member that does not know the
+        rules is unavailable."""
         server = self.server
 
-        def why_not() -> str:
+        async def why_not() -> str:
+            await server.judge.refresh_rules()
             try:
                 server.judge.check_welcome(principal)
             except AuthenticationError as error:
                 return str(error)
             driver = server.driver
-            why = "" if driver is None else driver.requests.administration.why_no_metrics(caller_of(principal))
+            if driver is None or not server.judge.knows_rules:
+                raise HttpError(503, server.judge.why_undecided)
+            why = driver.requests.administration.why_no_metrics(caller_of(principal))
             return why and NOT_ALLOWED + why
 
-        if why := await self._ask(why_not):
+        if why := await self._run(why_not):
             raise HttpError(403, why)
 
     async def _ask(self, question: Callable[[], T]) -> T:
         """The answer of the server's loop. Raises HttpError when there is none in time."""
-        own, loop = self.server.member.id, self.server.loop
 
         async def ask() -> T:
             return question()
 
+        return await self._run(ask)
+
+    async def _run(self, ask: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """The result of a coroutine function on the server's loop. Raises as `_ask` does."""
+        own, loop = self.server.member.id, self.server.loop
         try:
             if loop is not None:
                 return await run_on(loop, ask(), seconds=ANSWER_SECONDS)

@@ -16,6 +16,7 @@ Source: protocol §2.5, §2.8; reliability §4 "Network".
 import logging
 import random
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -25,10 +26,11 @@ from copycat.errors import (
     AuthenticationError,
     ForeignDirectoryError,
     HandshakeError,
+    NoLeaderError,
     ProtocolError,
 )
 from copycat.io.storage.record import decode_records
-from copycat.io.transport.transport import Connection, Principal, Role, Server, Transport
+from copycat.io.transport.transport import Connection, Principal, Server, Transport
 from copycat.raft.core.events import LogAnnounced
 from copycat.raft.core.raft import Raft
 from copycat.raft.core.recovering import has_forgotten
@@ -42,18 +44,24 @@ from copycat.raft.protocol.rights import (
     Caller,
     Mode,
     Right,
+    is_almighty,
     plain_serial,
 )
 from copycat.raft.protocol.status import Details, StaleAnswer, decode_details
-from copycat.raft.protocol.wire import CALLER_BYTES_MAX, HEADER_STATUS, Tag, unpack
+from copycat.raft.protocol.wire import CALLER_BYTES_MAX, HEADER_STATUS, Tag, encode_msgpack, unpack
 from copycat.raft.server.clients import ClientRequests
 from copycat.raft.server.connections import ClientConnection, MemberConnections
 from copycat.raft.server.identity import Identity
 from copycat.raft.server.membership import check_belongs
+from copycat.raft.server.rules import is_removed_member
+from copycat.raft.server.status import PUBLIC
 from copycat.util.address import Address
 
 if TYPE_CHECKING:
     from copycat.raft.server.server import RaftServer
+
+REFRESH_SECONDS = 0.2
+"""Three times this is the longest that a status or a scrape waits for the rules. Health checks give up after 1 s."""
 
 
 class Judge:
@@ -65,8 +73,7 @@ class Judge:
     @property
     def has_cases(self) -> bool:
         """Whether there is any caller to refuse. May be asked on any thread."""
-        driver = self._server.driver
-        return bool(self._server.identity.removed) or (driver is not None and driver.executor.access.is_used)
+        return bool(self._server.identity.removed) or self._is_administered
 
     @property
     def is_strict(self) -> bool:
@@ -86,15 +93,62 @@ class Judge:
             raise AuthenticationError(f"{NOT_ALLOWED}the name in the certificate is too long")
         if driver is not None and driver.executor.access.is_revoked(caller):
             raise AuthenticationError(f"{NOT_ALLOWED}certificate {caller.serial} of {caller.name} is revoked")
-        if role == "client" and self.has_left(principal):
+        if role == "client" and is_removed_member(self._server.identity, caller):
             raise AuthenticationError(f"{NOT_ALLOWED}{caller.name} has left the cluster")
 
-    def has_left(self, principal: Principal | None) -> bool:
-        """Whether this is a removed member. One that has come back under another id may have its old certificate."""
-        identity = self._server.identity
-        if principal is None or principal.role is not Role.MEMBER or principal.name not in identity.removed:
-            return False
-        return not any(map(principal.is_member, identity.ids))
+    @property
+    def is_current(self) -> bool:
+        """Whether this member has everything that is committed, but for a moment. May be asked on any thread."""
+        driver = self._server.driver
+        return driver is not None and driver.requests.rules.look()
+
+    @property
+    def why_undecided(self) -> str:
+        """The reason for a caller who is neither admitted nor refused."""
+        own = self._server.member.id
+        return f"unavailable: {own} does not know the current access rules yet: ask another member"
+
+    async def confirm_rules(self, wait_seconds: float, answer_seconds: float) -> bool:
+        """See `RulesCheck.confirm`."""
+        driver = self._server.driver
+        if driver is None:
+            raise NoLeaderError(self.why_undecided)
+        return await driver.requests.rules.confirm(wait_seconds, answer_seconds)
+
+    async def refresh_rules(self) -> None:
+        """Bring `knows_rules` up to date, if a leader can be reached and answers promptly."""
+        if self.should_refresh_rules:
+            with suppress(NoLeaderError):
+                await self.confirm_rules(REFRESH_SECONDS, 2 * REFRESH_SECONDS)
+
+    @property
+    def should_refresh_rules(self) -> bool:
+        """Whether this member may lack a change of the rules, and has a leader to ask."""
+        return not self.is_current and self.has_leader
+
+    @property
+    def has_leader(self) -> bool:
+        """Whether this member leads, or can reach its leader. May be asked on any thread."""
+        driver = self._server.driver
+        return driver is not None and driver.requests.known_leader is not None
+
+    @property
+    def knows_rules(self) -> bool:
+        """Whether this member may decide who sees its status and metrics.
+
+        These are needed most during an outage, so a member that has lost its leader keeps the rules that it knew last.
+        """
+        driver = self._server.driver
+        return driver is not None and driver.requests.rules.are_known
+
+    def is_unsecured(self, principal: Principal | None) -> bool:
+        """Whether neither this member nor the caller has a certificate, and this member knows of no rules."""
+        return principal is None and self._server.certificate is None and not self._is_administered
+
+    @property
+    def _is_administered(self) -> bool:
+        driver = self._server.driver
+        return driver is not None and driver.executor.access.is_used
 
     def acts_for(self, principal: Principal | None) -> bool:
         """Whether this member does itself what a client of etcd asks for. Otherwise that is done as the caller, and
@@ -105,7 +159,7 @@ class Judge:
         """
         driver = self._server.driver
         if driver is None or not driver.executor.access.is_used:
-            return True
+            return self.is_unsecured(principal)
         access = driver.executor.access
         if access.mode == Mode.OFF or access.is_etcd_closed:
             return False
@@ -156,6 +210,7 @@ class IncomingFrames:
         self._now_ms = now_ms
         self._clients: dict[Connection, ClientConnection] = {}
         self._unaware: set[Connection] = set()  # of clients whose hello was answered before there was a cluster
+        self._awaiting_rules: set[Connection] = set()  # of clients whose status waits for `Judge.refresh_rules`
 
     # -- greetings ---------------------------------------------------------------------------------------------------
 
@@ -269,10 +324,11 @@ class IncomingFrames:
 
     def hang_up_on_removed(self) -> None:
         """Close the connections of removed members: they reconnect, and learn of their removal."""
-        removed = self._server.identity.removed
-        self._members.hang_up_on(removed)
-        for connection in [each for each in self._clients if self.judge.has_left(principal_of(each))]:
-            connection.close()
+        identity = self._server.identity
+        self._members.hang_up_on(identity.removed)
+        for connection in [*self._clients]:
+            if is_removed_member(identity, caller_of(principal_of(connection))):
+                connection.close()
 
     def _member_called(self, member: str) -> None:
         """The member reconnected, so earlier replies of its may be lost."""
@@ -339,10 +395,37 @@ class IncomingFrames:
         if frame[0] == _STATUS:
             _, request = unpack(HEADER_STATUS, frame)
             details = decode_details(frame[HEADER_STATUS.size :])
-            stale = self._read_stale(client, details)
-            client.send(self._server.status_frame(request, details, is_whole=self._may_see_all(client), stale=stale))
+            if not _needs_rules(client.caller) or not self.judge.should_refresh_rules:
+                self._tell_status(client, request, details, knows_rules=self.judge.knows_rules)
+            elif client.connection in self._awaiting_rules or self._server._tasks.is_closed:  # at most one task each
+                self._tell_status(client, request, details, knows_rules=False)
+            else:
+                self._awaiting_rules.add(client.connection)
+                self._server._tasks.start(self._tell_status_later(client, request, details), name="status")
         elif (driver := self._server.driver) is not None:
             driver.requests.from_client(client, frame)
+
+    async def _tell_status_later(self, client: ClientConnection, request: int, details: Details | None) -> None:
+        try:
+            await self.judge.refresh_rules()
+        finally:
+            self._awaiting_rules.discard(client.connection)
+        if not client.connection.is_closed:
+            self._tell_status(client, request, details, knows_rules=self.judge.knows_rules)
+
+    def _tell_status(
+        self, client: ClientConnection, request: int, details: Details | None, *, knows_rules: bool
+    ) -> None:
+        stale = self._read_stale(client, details)
+        is_whole = self._may_see_all(client)
+        if not is_whole or knows_rules or not _needs_rules(client.caller):
+            client.send(self._server.status_frame(request, details, is_whole=is_whole, stale=stale))
+            return
+        status = self._server.status().as_dict()
+        told = {name: status[name] for name in (*PUBLIC, "why_no_leader", "why_not_ready")}  # for health checks
+        if stale is not None:
+            told["details"] = {"queries": stale}
+        client.send(HEADER_STATUS.pack(Tag.STATUS_ANSWER, request) + encode_msgpack(told))
 
     def _read_stale(self, client: ClientConnection, details: Details | None) -> StaleAnswer | None:
         """Answer the queries that came with a request for the status; None if there are none, or no state yet."""
@@ -406,6 +489,15 @@ TO_REQUESTS: dict[int, Callable[[ClientRequests, str, bytes], None]] = {
     Tag.STATE_REPORT: lambda requests, member, frame: requests.checks.reported(member, frame[1:]),
     Tag.STATE_VERDICT: lambda requests, member, frame: requests.checks.found(member, frame[1:]),
 }
+
+
+def _needs_rules(caller: Caller) -> bool:
+    """Whether the caller sees the whole status only at a member that knows the rules.
+
+    Operators must see why a member is behind. They call as `admin` or as a member, or without a certificate where the
+    cluster has none.
+    """
+    return bool(caller.name) and not is_almighty(caller.name)
 
 
 def principal_of(connection: Connection) -> Principal | None:
