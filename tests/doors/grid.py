@@ -3,7 +3,8 @@
 `.venv/bin/python -m tests.doors.grid` writes what it finds into docs/reference/refusals.md; a test fails while that
 page says something else.
 
-Three members run in this process. The doors are those of a follower.
+Three members run in this process. The doors are those of a follower. The end of the page, about members that are
+behind, comes from `behind`.
 """
 
 import asyncio
@@ -37,6 +38,7 @@ from copycat.web.console import Console
 from copycat.web.serving import HttpServer
 from tests import forked
 from tests.certificates import Certificates
+from tests.doors import behind
 from tests.etcd.caller import text
 from tests.etcd.cluster import call
 from tests.io.transport.support import wait_until
@@ -397,7 +399,7 @@ def _stop_clock_of_quotas(leader: RaftServer) -> None:
 
 
 def page(found: Found) -> str:
-    """The page that says this."""
+    """The first part of the page, which says this."""
     parts = [HEAD.rstrip()]
     for situation, title in SITUATIONS.items():
         rows = [f"| | {' | '.join(DOORS)} |", f"|---|{'---|' * len(DOORS)}"]
@@ -412,7 +414,9 @@ def main() -> None:
     """Write the page."""
     with tempfile.TemporaryDirectory() as folder:
         found = asyncio.run(look(Path(folder)))
-    PAGE.write_text(page(found), encoding="utf-8")
+    with tempfile.TemporaryDirectory() as folder:
+        found_behind = asyncio.run(behind.look(Path(folder)))
+    PAGE.write_text(f"{page(found)}\n{behind.tables(found_behind)}", encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.doors import behind
 from tests.doors.grid import ACTS, PAGE, REASONS, SITUATIONS, Found, look, page
 
 
@@ -14,7 +15,19 @@ async def test_every_door_lets_the_same_user_do_the_same_and_says_why_not(tmp_pa
 
     assert disagreements(found) == []
     assert without_reason(found) == []
-    assert page(found) == PAGE.read_text(encoding="utf-8"), "run .venv/bin/python -m tests.doors.grid"
+    before, _, _ = PAGE.read_text(encoding="utf-8").partition(f"\n{behind.HEAD}")
+    assert page(found) == before, "run .venv/bin/python -m tests.doors.grid"
+
+
+@pytest.mark.process
+@pytest.mark.timeout(300)
+async def test_no_port_of_a_member_that_is_behind_serves_a_revoked_certificate(tmp_path: Path) -> None:
+    found = await behind.look(tmp_path)
+
+    served = [place for place, answer in found.items() if place[1] == "gone" and answer == "done"]
+    assert [place for place in served if place[2] != "health"] == []
+    _, head, rest = PAGE.read_text(encoding="utf-8").partition(behind.HEAD)
+    assert behind.tables(found) == head + rest, "run .venv/bin/python -m tests.doors.grid"
 
 
 def disagreements(found: Found) -> list[tuple[str, str]]:

@@ -35,6 +35,7 @@ ACTS = [
         ),
         *((Act.MODE, mode) for mode in ("watch", "on", "off")),
         *((Act.END_SESSION, 5), (Act.REVOKE_CERTIFICATE, "ann", "4F"), (Act.SHOW,), (Act.LOG,)),
+        (Act.REVOKE_CERTIFICATE, "bob", "4F"),
     )
 ]
 """What administrators do."""

@@ -41,6 +41,9 @@ class Access(Wrapper):
         """Revoke a certificate, by its number in hexadecimal: it is refused from now on.
 
         user: whose it is; `member/a` for a member's. Others of the same name stay valid.
+
+        A revocation cannot be undone. Until every member runs 0.10 and the level has risen, revoking the same number
+        for a second user raises ConfigurationError.
         """
         return self._wait(self._awaited.revoke_certificate, user, serial)
 

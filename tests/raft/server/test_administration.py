@@ -1,7 +1,5 @@
 """What an administrator cannot mean is not taken for what looks alike."""
 
-from typing import Any
-
 import pytest
 
 from copycat.raft.machine.access import AccessMachine
@@ -34,24 +32,14 @@ def test_a_star_and_a_slash_in_front_are_refused_unless_there_is_something(path:
     assert bool(why) is bool(instead)
 
 
-@pytest.mark.parametrize(
-    ("before", "user", "says"),
-    [
-        ([], "red", ""),
-        ([], "blue", ""),  # nobody has shown it yet
-        ([["red", "7"]], "red", ""),
-        ([["red", "7"]], "blue", "certificate 7 is revoked already, as that of user/red"),
-        ([["rde", "7"]], "red", ""),  # the first name was wrong
-    ],
-)
-def test_another_name_does_not_undo_a_revocation(before: list[list[Any]], user: str, says: str) -> None:
+def test_a_number_can_be_revoked_for_a_second_user_once_its_known_holder_is_revoked() -> None:
     access = AccessMachine(Sessions(), lambda: 0, lambda _: True)
-    for name in ("red", "blue"):
-        access.act(1, Act.GRANT, ADMIN, [name, name, int(Right.READ)])
-    for arguments in before:
-        access.act(2, Act.REVOKE_CERTIFICATE, ADMIN, arguments)
+    connected = [Caller("user/red", "7")]
+    why = why_not_meant(Act.REVOKE_CERTIFICATE, ["blue", "07"], access, [], connected)
+    assert why == "certificate 7 is that of user/red, and not of user/blue"
 
-    assert why_not_meant(Act.REVOKE_CERTIFICATE, [user, "07"], access, [], [ADMIN]) == says
+    access.act(1, Act.REVOKE_CERTIFICATE, ADMIN, ["red", "7"])
+    assert why_not_meant(Act.REVOKE_CERTIFICATE, ["blue", "07"], access, [], connected) == ""
 
 
 def test_who_did_something_with_a_certificate_is_remembered() -> None:

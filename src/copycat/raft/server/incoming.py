@@ -60,8 +60,9 @@ from copycat.util.address import Address
 if TYPE_CHECKING:
     from copycat.raft.server.server import RaftServer
 
-REFRESH_SECONDS = 0.2
-"""Three times this is the longest that a status or a scrape waits for the rules. Health checks give up after 1 s."""
+RULES_ANSWER_SECONDS = 0.5
+RULES_APPLY_SECONDS = 0.2
+"""How long a status or a scrape waits for the leader, and then for the rules. Health checks give up after 1 s."""
 
 
 class Judge:
@@ -119,7 +120,7 @@ class Judge:
         """Bring `knows_rules` up to date, if a leader can be reached and answers promptly."""
         if self.should_refresh_rules:
             with suppress(NoLeaderError):
-                await self.confirm_rules(REFRESH_SECONDS, 2 * REFRESH_SECONDS)
+                await self.confirm_rules(RULES_APPLY_SECONDS, RULES_ANSWER_SECONDS)
 
     @property
     def should_refresh_rules(self) -> bool:

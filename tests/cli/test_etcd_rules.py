@@ -1,0 +1,176 @@
+"""The port for etcd admits no caller by rules that have changed, neither in new requests nor in open streams."""
+
+import asyncio
+import json
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+from cryptography.x509 import load_pem_x509_certificate
+
+from copycat.access import Right
+from copycat.cli.etcd import EtcdPort
+from copycat.etcd.messages import PutRequest
+from copycat.etcd.store import EtcdStore
+from copycat.raft.server.rules import RulesCheck
+from copycat.testing.processes import free_ports
+from tests.certificates import Certificates
+from tests.cli.test_etcd import options
+from tests.etcd.caller import text
+from tests.io.transport.support import wait_until
+from tests.raft.server.behind import fill_disk, stop_applying
+from tests.raft.server.users import ClusterOfUsers
+
+
+class Stream:
+    """A JSON request whose body and answer arrive in parts."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._reader = reader
+        self._writer = writer
+
+    def send(self, **message: Any) -> None:
+        body = json.dumps(message).encode()
+        self._writer.write(b"%x\r\n%b\r\n" % (len(body), body))
+
+    def end(self) -> None:
+        self._writer.write(b"0\r\n\r\n")
+
+    async def status(self) -> int:
+        return int((await self._reader.readline()).split()[1])
+
+    async def next(self) -> dict[str, Any]:
+        while not (line := await self._reader.readline()).startswith(b"{"):
+            assert line, "the stream has ended"
+        return dict(json.loads(line))
+
+    def close(self) -> None:
+        self._writer.transport.abort()
+
+
+class Port:
+    """The port for etcd of follower `c`. With a folder for certificates it uses TLS, and eve is its caller."""
+
+    def __init__(self, cluster: ClusterOfUsers, folder: Path | None) -> None:
+        self.cluster = cluster
+        (self._number,) = free_ports(1)
+        flags = ["--etcd", f"127.0.0.1:{self._number}"]
+        self._tls = None
+        if folder is not None:
+            certificates = Certificates(folder)
+            flags += ["--etcd-tls", str(certificates.member("c", host="127.0.0.1"))]
+            file = certificates.user("eve")
+            self._tls = certificates.context(file)
+            self.serial = f"{load_pem_x509_certificate(file.read_bytes()).serial_number:x}"
+        self.gateway = EtcdPort(options(*flags))
+
+    async def stream(self, call: str, **message: Any) -> Stream:
+        reader, writer = await asyncio.open_connection("127.0.0.1", self._number, ssl=self._tls)
+        writer.write(f"POST /v3/{call} HTTP/1.1\r\nhost: localhost\r\ntransfer-encoding: chunked\r\n\r\n".encode())
+        stream = Stream(reader, writer)
+        stream.send(**message)
+        return stream
+
+    async def status(self, call: str, **message: Any) -> int:
+        with closing(await self.stream(call, **message)) as stream:
+            stream.end()
+            return await stream.status()
+
+    async def statuses(self) -> set[int]:
+        """The statuses of a read and a write."""
+        return {*await asyncio.gather(*(self.status(call, key=text("k")) for call in ("kv/range", "kv/put")))}
+
+
+@asynccontextmanager
+async def serving(folder: Path | None = None) -> AsyncIterator[Port]:
+    cluster = ClusterOfUsers()
+    port = Port(cluster, folder)
+    try:
+        await asyncio.gather(cluster.start("a", "b"), cluster.start("c", doors=port.gateway.doors))
+        while await cluster.elected() == "c":
+            await cluster.server("c").transfer_leadership()
+        await port.gateway.open(cluster.server("c").judge)
+        yield port
+    finally:
+        cluster.network.heal()
+        await port.gateway.close()
+        await cluster.close()
+
+
+async def test_without_certificates_a_full_member_serves_until_it_misses_a_rule() -> None:
+    async with serving() as port:
+        server = port.cluster.server("c")
+        await fill_disk(server)
+        admin = await port.cluster.user("admin", to="a")
+        await wait_until(lambda: not server.judge.is_current)
+        assert await port.statuses() == {200}
+
+        await admin.access.grant("patroni", "etcd", Right.READ)
+        await admin.access.set_mode("on")
+        assert await port.statuses() == {503}
+        assert await port.status("cluster/member/list") == 503
+
+
+@pytest.mark.parametrize("mode", [None, "watch", "on"])
+async def test_a_revocation_applies_at_a_follower_that_has_not_heard_of_it_yet(
+    mode: str | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with serving(tmp_path) as port:
+        admin = await port.cluster.user("admin", to="a")
+        if mode is not None:
+            await admin.access.set_mode(mode)  # the port stays open to all
+            await port.cluster.level()
+        assert await port.statuses() == {200}
+        stop_applying(port.cluster.server("c"))
+        monkeypatch.setattr(RulesCheck, "look", lambda _: True)  # as in the moment before the next heartbeat
+
+        await admin.access.revoke_certificate("eve", port.serial)
+        assert await port.status("kv/range", key=text("k")) in (403, 503)
+
+
+async def test_streams_that_began_without_permissions_are_judged_once_these_are_on() -> None:
+    async with serving() as port:
+        admin = await port.cluster.user("admin", to="a")
+        store = await admin.get("etcd", EtcdStore)
+        await store.grant_lease(7, 600)
+        await store.put(PutRequest(b"vote/1", b"before", 7))
+        lease = await port.stream("lease/keepalive", ID=7)
+        observer = await port.stream("election/observe", name=text("vote"))
+        observer.end()
+        with closing(lease), closing(observer):
+            assert "result" in await lease.next()
+            assert "result" in await observer.next()
+
+            await admin.access.grant("patroni", "etcd", Right.READ)
+            await admin.access.set_mode("on")
+            await port.cluster.level()
+            lease.send(ID=7)
+            await store.put(PutRequest(b"vote/1", b"after", 7))
+            assert (await lease.next())["error"]["http_code"] == 403
+            assert (await observer.next())["error"]["http_code"] == 403
+
+
+async def test_a_watch_outlasts_an_outage_and_ends_at_a_member_that_misses_a_rule(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("copycat.etcd.service.CHECK_SECONDS", 0.05)
+    async with serving(tmp_path) as port:
+        cluster = port.cluster
+        admin = await cluster.user("admin", to="a")
+        store = await admin.get("etcd", EtcdStore)
+        with closing(await port.stream("watch", create_request={"key": text("k")})) as watch:
+            assert (await watch.next())["result"]["created"]
+            cluster.network.separate(["c"], ["a", "b"])
+            await wait_until(lambda: not cluster.server("c").judge.has_leader)
+            assert await port.statuses() == {503}
+            assert await port.status("cluster/member/list") == 200
+            await store.put(PutRequest(b"k", b"during"))
+            cluster.network.heal()
+            assert (await watch.next())["result"]["events"]
+
+            await fill_disk(cluster.server("c"))
+            await admin.access.revoke_certificate("eve", port.serial)
+            await store.put(PutRequest(b"k", b"secret"))
+            assert (await watch.next())["error"]["http_code"] in (403, 503)

@@ -1,0 +1,209 @@
+"""A member that is behind admits no caller by its old rules, and a revoked certificate stays revoked.
+
+Source: protocol §5.10.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from copycat.access import Right
+from copycat.cli.administration import describe
+from copycat.client import CopycatClient
+from copycat.collections import DistributedMap
+from copycat.errors import ConfigurationError, HandshakeError, NoLeaderError
+from copycat.raft.inquiry import ask_status, change_members
+from copycat.raft.machine import access as access_module
+from copycat.raft.machine.access import AccessMachine
+from copycat.raft.machine.sessions import Sessions
+from copycat.raft.protocol.levels import Level
+from copycat.raft.protocol.members import Change, ChangeRequest
+from copycat.raft.protocol.rights import Act, Caller
+from copycat.raft.server.clients import ClientRequests
+from copycat.raft.server.reads import WaitingQuery
+from tests.io.transport.support import wait_until
+from tests.raft.server.behind import fill_disk, stop_applying
+from tests.raft.server.test_access import access_of, call_as
+from tests.raft.server.users import ClusterOfUsers
+from tests.resource.rights import ADMIN
+
+RED = Caller("user/red", "7")
+BLUE = Caller("user/blue", "7")
+
+
+@pytest.fixture
+async def cluster() -> AsyncIterator[ClusterOfUsers]:
+    async with ClusterOfUsers() as cluster:
+        yield cluster
+
+
+async def status_at(cluster: ClusterOfUsers, member: str, user: str) -> dict[str, Any]:
+    cluster.new_user(user)
+    transport = cluster.network.transport(user)
+    try:
+        return await ask_status(transport, cluster.members[member].endpoint, 60)
+    finally:
+        await transport.close()
+
+
+# -- knowing the rules -------------------------------------------------------------------------------------------------
+
+
+async def test_a_member_that_lacks_only_data_knows_the_rules(cluster: ClusterOfUsers) -> None:
+    leader = await cluster.elected()
+    name = cluster.others(leader)[0]
+    judge = cluster.server(name).judge
+    admin = await cluster.user("admin", to=leader)
+    await admin.access.grant("ann", "", Right.READ)
+    await cluster.level()
+    resume = stop_applying(cluster.server(name))
+
+    await admin.create("users", DistributedMap[str, int])
+    await admin.access.set_quota(user="ann", sessions=5)
+    assert await judge.confirm_rules(0.1, 60)
+
+    await admin.access.revoke_certificate("eve", "bad")
+    assert not await judge.confirm_rules(0.1, 60)
+    resume()
+    assert await judge.confirm_rules(60, 60)
+
+
+async def test_the_answer_of_an_earlier_release_confirms_the_rules_of_a_member_that_has_everything(
+    cluster: ClusterOfUsers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def answer_as_any_query(requests: ClientRequests, origin: Any, question: bytes, _send: Any) -> None:
+        assert requests.admission is not None
+        requests._query(requests.admission, WaitingQuery.read(origin, question))
+        requests._driver.wake()
+
+    monkeypatch.setattr(ClientRequests, "_tell_rules_index", answer_as_any_query)
+    leader = await cluster.elected()
+    server = cluster.server(cluster.others(leader)[0])
+    assert await server.judge.confirm_rules(60, 60)
+
+    stop_applying(server)
+    await (await cluster.user("admin", to=leader)).access.revoke_certificate("eve", "bad")
+    assert not await server.judge.confirm_rules(0.1, 60)
+
+
+async def test_a_leader_that_is_cut_off_does_not_confirm_its_own_rules(cluster: ClusterOfUsers) -> None:
+    leader = await cluster.elected()
+    assert await cluster.server(leader).judge.confirm_rules(60, 60)
+    cluster.network.separate([leader], cluster.others(leader))
+    with pytest.raises(NoLeaderError):
+        await cluster.server(leader).judge.confirm_rules(0.1, 0.1)
+
+
+def test_a_change_of_the_rules_still_counts_when_its_act_is_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(access_module, "ACTS_MAX", 3)
+    access = AccessMachine(Sessions(), lambda: 0, lambda _: True)
+    access.act(10, Act.REVOKE_CERTIFICATE, ADMIN, ["red", "7"])
+    for index in range(11, 16):
+        access.act(index, Act.END_SESSION, ADMIN, [index])
+        assert access.rules_index >= 10
+
+
+# -- the member's own port ---------------------------------------------------------------------------------------------
+
+
+async def test_a_member_that_is_behind_shows_its_whole_status_only_while_it_knows_the_rules(
+    cluster: ClusterOfUsers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("copycat.raft.server.incoming.RULES_ANSWER_SECONDS", 60)
+    leader = await cluster.elected()
+    name = cluster.others(leader)[0]
+    await fill_disk(cluster.server(name))
+    admin = await cluster.user("admin", to=leader)
+    await wait_until(lambda: not cluster.server(name).judge.is_current)
+    assert "members" in await status_at(cluster, name, "ann")
+
+    await admin.access.set_mode("on")
+    status = await status_at(cluster, name, "ann")
+    assert "members" not in status
+    assert status["why_not_ready"]
+    assert "members" in await status_at(cluster, name, "admin")
+
+
+async def test_a_revoked_certificate_gets_no_session_through_a_member_that_is_behind(cluster: ClusterOfUsers) -> None:
+    leader = await cluster.elected()
+    name = cluster.others(leader)[0]
+    await fill_disk(cluster.server(name))
+    await (await cluster.user("admin", to=leader)).access.revoke_certificate("eve", "bad")
+
+    cluster.new_user("eve", serial="bad")
+    registering = asyncio.create_task((await call_as(cluster, "eve", name)).register())
+    await cluster.user("ann", to=name)  # whose request has followed hers
+    assert "user/eve" not in [owner.name for owner in access_of(cluster, leader).owners.values()]
+    registering.cancel()
+
+
+async def test_a_removed_member_has_no_rights_through_a_member_that_is_behind() -> None:
+    async with ClusterOfUsers(5) as cluster:
+        leader = await cluster.elected()
+        behind, removed, *_ = cluster.others(leader)
+        await cluster.stop(removed)
+        client = CopycatClient([cluster.members[behind]], transport=cluster.network.transport(removed), discover=False)
+        cluster.users.append(await client.open())
+        users = await client.create("users", DistributedMap[str, int])
+        admin = await cluster.user("admin", to=leader)
+        await fill_disk(cluster.server(behind))
+        await change_members(
+            cluster.transports[leader], [cluster.members[leader].endpoint], ChangeRequest(Change.REMOVE, removed), 60
+        )
+
+        calls = [users.put("k", 1), asyncio.create_task(client.access.grant("thief", "", Right.ADMINISTER))]
+        await cluster.rounds(leader)
+        await cluster.user("ann", to=behind)  # whose request has followed those
+        assert await (await admin.get("users", DistributedMap[str, int])).get("k") is None
+        assert (await admin.access.show()).users == {}
+        for each in calls:
+            each.cancel()
+
+
+# -- one serial number, two users --------------------------------------------------------------------------------------
+
+
+async def test_a_number_stays_revoked_for_each_user_also_after_a_restart_from_a_snapshot(tmp_path: Path) -> None:
+    async with ClusterOfUsers(1, directory=tmp_path) as cluster:
+        admin = await cluster.user("admin")
+        for user in ("red", "blue", "green", "red"):
+            await admin.access.revoke_certificate(user, "07")
+        await cluster.server("a").take_snapshot()
+        await cluster.stop()
+        await cluster.start()
+
+        grants = await admin.access.show()
+        assert grants.revoked == {"7": "user/red"}
+        assert grants.revoked_certificates == [("user/blue", "7"), ("user/green", "7"), ("user/red", "7")]
+        assert not grants.etcd_stays_closed
+        for user in ("red", "blue", "green"):
+            assert f"revoked: certificate 7 of user/{user}" in describe(grants)
+            cluster.new_user(user, serial="07")
+            with pytest.raises(HandshakeError, match=f"certificate 7 of user/{user} is revoked"):
+                await call_as(cluster, user, "a")
+        await cluster.user("white", serial="07")
+
+
+def test_below_its_level_a_logged_revocation_does_what_it_did_in_earlier_releases() -> None:
+    access = AccessMachine(Sessions(), lambda: 0, lambda level: level < Level.REVOCATIONS_KEPT)
+    for user in ("red", "blue"):
+        access.act(1, Act.REVOKE_CERTIFICATE, ADMIN, [user, "7"])
+    assert (access.is_revoked(RED), access.is_revoked(BLUE)) == (False, True)
+    assert len(next(access.snapshot())) == 4
+
+
+async def test_below_its_level_the_leader_refuses_a_second_user_also_while_the_first_is_in_flight() -> None:
+    async with ClusterOfUsers(level_max=Level.REVOCATIONS_KEPT - 1) as cluster:
+        leader = await cluster.elected()
+        admin = await cluster.user("admin", to=leader)
+        revocations = [admin.access.revoke_certificate(user, "7") for user in ("red", "blue")]
+        first, second = await asyncio.gather(*revocations, return_exceptions=True)
+
+        assert first is None
+        assert isinstance(second, ConfigurationError)
+        assert "revoked already, as that of user/red, and not every member can keep a second name" in str(second)
+        await admin.access.revoke_certificate("red", "7")  # repeating it does no harm
+        assert access_of(cluster, leader).is_revoked(RED)
