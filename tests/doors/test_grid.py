@@ -19,6 +19,7 @@ async def test_every_door_lets_the_same_user_do_the_same_and_says_why_not(tmp_pa
     assert page(found) == before, "run .venv/bin/python -m tests.doors.grid"
 
 
+@pytest.mark.long
 @pytest.mark.process
 @pytest.mark.timeout(300)
 async def test_no_port_of_a_member_that_is_behind_serves_a_revoked_certificate(tmp_path: Path) -> None:
