@@ -70,11 +70,13 @@ class Port:
         reader, writer = await asyncio.open_connection("127.0.0.1", self._number, ssl=self._tls)
         writer.write(f"POST /v3/{call} HTTP/1.1\r\nhost: localhost\r\ntransfer-encoding: chunked\r\n\r\n".encode())
         stream = Stream(reader, writer)
-        stream.send(**message)
+        if message:
+            stream.send(**message)
         return stream
 
     async def status(self, call: str, **message: Any) -> int:
-        with closing(await self.stream(call, **message)) as stream:
+        with closing(await self.stream(call)) as stream:
+            stream.send(**message)
             stream.end()
             return await stream.status()
 
@@ -150,6 +152,22 @@ async def test_streams_that_began_without_permissions_are_judged_once_these_are_
             await store.put(PutRequest(b"vote/1", b"after", 7))
             assert (await lease.next())["error"]["http_code"] == 403
             assert (await observer.next())["error"]["http_code"] == 403
+
+
+async def test_a_write_whose_body_arrives_after_the_revocation_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("copycat.etcd.service.PROMPT_SECONDS", 0)
+    async with serving(tmp_path) as port:
+        admin = await port.cluster.user("admin", to="a")
+        await admin.access.set_mode("on")  # the port stays open to all
+        await port.cluster.level()
+        with closing(await port.stream("kv/put")) as late:
+            assert await port.statuses() == {200}  # by now its headers are admitted, too
+            await admin.access.revoke_certificate("eve", port.serial)
+            late.send(key=text("k"))
+            late.end()
+            assert await late.status() == 403
 
 
 async def test_a_watch_outlasts_an_outage_and_ends_at_a_member_that_misses_a_rule(

@@ -10,6 +10,7 @@ from contextlib import suppress
 from copy import copy
 from functools import lru_cache
 from ipaddress import ip_address
+from math import inf
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -17,7 +18,7 @@ from copycat.errors import ConfigurationError
 from copycat.etcd.calls import CallError, EtcdCalls, Message, Tell
 from copycat.etcd.machine import KEPT_MAX
 from copycat.etcd.messages import Code
-from copycat.etcd.session import StoreSession, StreamSession, UndecidedError
+from copycat.etcd.session import RecheckedSession, StoreSession, UndecidedError
 from copycat.handle import Copycat
 from copycat.io.http import Scope, header, host_of, is_near
 from copycat.io.transport.transport import PRINCIPAL, Principal
@@ -38,6 +39,9 @@ RIGHTS: Final[dict[str | None, Right]] = {
 
 STREAMS: Final = ("watch", "lease/keepalive", "election/observe")
 """Calls that keep reading or writing for as long as the caller stays."""
+
+PROMPT_SECONDS: Final = 0.1
+"""A request is admitted by its headers. It is checked again if its body arrives later than this."""
 
 CHECK_SECONDS: Final = 5.0
 RETRY_SECONDS: Final = 0.1
@@ -98,16 +102,23 @@ class EtcdService:
         self._check_caller(scope, names_host)
         needed = RIGHTS.get(call, NO_RIGHT)
         calls = await self._calls_for(scope, needed)
-        if call not in STREAMS or self._check is None:
-            return calls
+        is_stream = call in STREAMS
+        if self._check is None or not needed or not (is_stream or calls is self._calls):
+            return calls  # the cluster judges each operation in a caller's own session
+        loop = asyncio.get_running_loop()
+        valid_until = loop.time() + PROMPT_SECONDS
 
         async def find_session() -> StoreSession:
-            return (await self._calls_for(scope, needed))._session
+            nonlocal calls, valid_until
+            if is_stream or loop.time() > valid_until:
+                calls = await self._calls_for(scope, needed)
+            valid_until = inf  # any other call is finished in the session in which it began
+            return calls._session
 
-        stream = copy(calls)
-        stream._session = StreamSession(find_session)  # type: ignore[assignment]  # streams use only its `call`
-        stream._list()
-        return stream
+        rechecked = copy(calls)
+        rechecked._session = RecheckedSession(find_session)  # type: ignore[assignment]  # they use only its `call`
+        rechecked._list()
+        return rechecked
 
     async def _calls_for(self, scope: Scope, needed: Right) -> EtcdCalls:
         cc = None if self._check is None else await self._check(scope, needed)

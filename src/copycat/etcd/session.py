@@ -241,10 +241,10 @@ class CallerSession(StoreSession):
             raise UndecidedError(str(error)) from error
 
 
-class StreamSession:
-    """Does each operation of a stream in the session that is right for its caller at that moment.
+class RecheckedSession:
+    """Does each operation of a request in the session that is right for its caller at that moment.
 
-    A stream may have begun in the gateway's own session, before its caller needed any right.
+    A request may have been admitted to the gateway's own session, before its caller needed a right or was revoked.
 
     Args:
         find: Returns that session, or raises what refuses the caller.
