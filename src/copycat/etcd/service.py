@@ -103,8 +103,10 @@ class EtcdService:
         needed = RIGHTS.get(call, NO_RIGHT)
         calls = await self._calls_for(scope, needed)
         is_stream = call in STREAMS
-        if self._check is None or not needed or not (is_stream or calls is self._calls):
-            return calls  # the cluster judges each operation in a caller's own session
+        # The cluster judges each operation in a caller's own session, but nothing that the gateway does for a caller.
+        may_be_revoked = bool(needed) and calls is self._calls and scope.get(PRINCIPAL) is not None
+        if self._check is None or not (is_stream or may_be_revoked):
+            return calls
         loop = asyncio.get_running_loop()
         valid_until = loop.time() + PROMPT_SECONDS
 
