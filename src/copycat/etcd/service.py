@@ -6,8 +6,11 @@ Source: etcd 3.4 and 3.5, `rpc.proto` with its HTTP annotations, `v3lock.proto`,
 import asyncio
 import random as random_module
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from copy import copy
 from functools import lru_cache
 from ipaddress import ip_address
+from math import inf
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -15,6 +18,7 @@ from copycat.errors import ConfigurationError
 from copycat.etcd.calls import CallError, EtcdCalls, Message, Tell
 from copycat.etcd.machine import KEPT_MAX
 from copycat.etcd.messages import Code
+from copycat.etcd.session import RecheckedSession, StoreSession, UndecidedError
 from copycat.handle import Copycat
 from copycat.io.http import Scope, header, host_of, is_near
 from copycat.io.transport.transport import PRINCIPAL, Principal
@@ -33,7 +37,15 @@ RIGHTS: Final[dict[str | None, Right]] = {
 }
 """What calls need, by their names. Others tell nothing of the keys."""
 
+STREAMS: Final = ("watch", "lease/keepalive", "election/observe")
+"""Calls that keep reading or writing for as long as the caller stays."""
+
+PROMPT_SECONDS: Final = 0.1
+"""A request is admitted by its headers. It is checked again if its body arrives later than this."""
+
 CHECK_SECONDS: Final = 5.0
+RETRY_SECONDS: Final = 0.1
+"""The pause before the rights of a caller are checked again, while events wait for that."""
 
 
 class EtcdService:
@@ -88,7 +100,27 @@ class EtcdService:
         Raises CallError, and whatever `check` raises, for who must not use this; CallError while it is not open.
         """
         self._check_caller(scope, names_host)
-        return await self._calls_for(scope, RIGHTS.get(call, NO_RIGHT))
+        needed = RIGHTS.get(call, NO_RIGHT)
+        calls = await self._calls_for(scope, needed)
+        is_stream = call in STREAMS
+        # The cluster judges each operation in a caller's own session, but nothing that the gateway does for a caller.
+        may_be_revoked = bool(needed) and calls is self._calls and scope.get(PRINCIPAL) is not None
+        if self._check is None or not (is_stream or may_be_revoked):
+            return calls
+        loop = asyncio.get_running_loop()
+        valid_until = loop.time() + PROMPT_SECONDS
+
+        async def find_session() -> StoreSession:
+            nonlocal calls, valid_until
+            if is_stream or loop.time() > valid_until:
+                calls = await self._calls_for(scope, needed)
+            valid_until = inf  # any other call is finished in the session in which it began
+            return calls._session
+
+        rechecked = copy(calls)
+        rechecked._session = RecheckedSession(find_session)  # type: ignore[assignment]  # they use only its `call`
+        rechecked._list()
+        return rechecked
 
     async def _calls_for(self, scope: Scope, needed: Right) -> EtcdCalls:
         cc = None if self._check is None else await self._check(scope, needed)
@@ -124,17 +156,22 @@ class EtcdService:
         return tell if self._check is None else tell_if_allowed
 
     async def _check_at(self, revision: int, scope: Scope, call: str) -> None:
-        """Raise what refuses a request, asked once for each caller and revision."""
+        """Raise what refuses a request, asked once for each caller and revision. Wait while that is not known."""
         caller = scope.get(PRINCIPAL)
-        if self._checked.get(caller) != revision:
-            await (await self._calls_for(scope, RIGHTS[call])).check()
-            self._checked[caller] = revision
+        while self._checked.get(caller) != revision:
+            try:
+                await (await self._calls_for(scope, RIGHTS[call])).check()
+            except UndecidedError:
+                await asyncio.sleep(RETRY_SECONDS)
+            else:
+                self._checked[caller] = revision
 
     async def keep_checking(self, scope: Scope, call: str) -> None:
         """Raise, as soon as it is seen, what refuses a request that lasts."""
         while self._check is not None:
             await asyncio.sleep(CHECK_SECONDS)
-            await (await self._calls_for(scope, RIGHTS[call])).check()
+            with suppress(UndecidedError):  # a request outlasts an outage, during which it reads and writes nothing
+                await (await self._calls_for(scope, RIGHTS[call])).check()
 
 
 @lru_cache(maxsize=1024)
