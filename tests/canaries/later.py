@@ -79,11 +79,8 @@ LATER: tuple[Canary, ...] = (
     Canary(
         name="Of several keys that go together, those who follow a store are told of one",
         module="copycat.etcd.machine",
-        before="""
-        for change in self._new:
-            self._history.add(*change)
-        """,
-        after="self._history.add(*self._new[-1])",
+        before="self._history.add(revision, key, before, after)",
+        after="key == self._new[-1][1] and self._history.add(revision, key, before, after)",
         danger="whoever has a copy of the store goes on with keys that are gone",
         judges=("38",),
     ),

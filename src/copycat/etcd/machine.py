@@ -8,8 +8,7 @@ Source: etcd 3.4, `etcdserver/apply.go`; protocol §4.3.
 
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterable, Iterator
-from itertools import chain
-from math import inf
+from itertools import chain, islice
 from operator import attrgetter, eq, gt, lt, ne
 from typing import Any, Final, NamedTuple, cast
 
@@ -45,6 +44,7 @@ from copycat.etcd.messages import (
     plain,
     without_value,
 )
+from copycat.etcd.responses import ResponseBudget, encode_response
 from copycat.resource import (
     NO_RIGHT,
     Audience,
@@ -60,7 +60,7 @@ from copycat.resource import (
     rows,
     section,
 )
-from copycat.resource.state import Change, ChangeHistory, fit_in_an_answer
+from copycat.resource.state import BYTES_MAX, COUNT_MAX, ChangeHistory, Oversized
 
 # Messages come and go encoded. Where a result is a number instead, nothing was done: that of an EtcdRefusal.
 WRITE: Final = 1  # RequestOp -> ResponseOp
@@ -208,23 +208,23 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
 
     # -- transactions --------------------------------------------------------------------------------------------------
 
-    def _write(self, commit: Commit, data: bytes) -> bytes | int:
+    def _write(self, commit: Commit, data: bytes) -> bytes | int | Oversized:
         step = self._choose(_decode_request(data), 1)
         refusal = self._refusal(step)
         if refusal is not None:
             return refusal.number
-        response = self._do(step)
+        result = encode_message(self._put(step)) if isinstance(step, PutRequest) else self._answer(step)
         self._finish()
-        return encode_message(response)
+        return result
 
-    def _read(self, commit: Commit, data: bytes) -> bytes | int:
+    def _read(self, commit: Commit, data: bytes) -> bytes | int | Oversized:
         step = self._choose(_decode_request(data), 1)
         if not all(isinstance(each, RangeRequest) for each in _operations(step)):
             raise TypeError("a query of etcd cannot write")
         refusal = self._refusal(step)
         if refusal is not None:
             return refusal.number
-        return encode_message(self._page(step, PAGE_BYTES) if isinstance(step, RangeRequest) else self._do(step))
+        return encode_message(self._page(step)) if isinstance(step, RangeRequest) else self._answer(step)
 
     def _finish(self) -> None:
         """A command, or the end of a lease, has done all it does."""
@@ -265,32 +265,55 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
                     refusal = refusal or EtcdRefusal.COMPACTED
         return refusal
 
-    def _do(self, step: Step) -> ResponseOp:
+    def _answer(self, step: Step) -> bytes | Oversized:
+        """Do all of a step, and encode its response unless that is too large."""
+        budget = ResponseBudget()
+        return budget.encode(self._do(step, budget))
+
+    def _do(self, step: Step, budget: ResponseBudget) -> ResponseOp:
         keys = self._keys
         if isinstance(step, PutRequest):
-            old = keys.get(step.key)
-            value = old.value if step.ignore_value and old is not None else step.value
-            lease = old.lease if step.ignore_lease and old is not None else step.lease
-            keys.put(step.key, value, lease)
-            return PutResponse(keys.revision, old if step.prev_kv else None)
+            response = self._put(step)
+            if response.prev_kv is None:
+                return response
+            return PutResponse(keys.revision, budget.take_one(response.prev_kv))
         if isinstance(step, DeleteRangeRequest):
             gone = tuple(keys.find(step.key, step.range_end)[1])
             for each in gone:
                 keys.delete(each.key)
-            return DeleteRangeResponse(keys.revision, len(gone), gone if step.prev_kv else ())
+            return DeleteRangeResponse(keys.revision, len(gone), budget.take(gone) if step.prev_kv else ())
         if isinstance(step, RangeRequest):
-            page = self._page(plain(step), inf)
-            return RangeResponse(page.revision, *arrange(step, page.kvs, page.more), page.count)
-        responses = tuple(map(self._do, step.steps))
+            return budget.read(step, keys.changed_count, self._range)
+        responses = tuple([self._do(each, budget) for each in step.steps])
         return TxnResponse(keys.revision, step.succeeded, responses)
 
-    def _page(self, request: RangeRequest, bytes_max: float) -> RangeResponse:
-        """The records in order of the keys, up to the one that reaches `bytes_max`."""
+    def _put(self, request: PutRequest) -> PutResponse:
+        keys = self._keys
+        old = keys.get(request.key)
+        value = old.value if request.ignore_value and old is not None else request.value
+        lease = old.lease if request.ignore_lease and old is not None else request.lease
+        keys.put(request.key, value, lease)
+        return PutResponse(keys.revision, old if request.prev_kv else None)
+
+    def _range(self, request: RangeRequest) -> RangeResponse:
+        """Return the whole response to a range within a transaction."""
+        asked = plain(request)
+        count, found = self._keys.find(asked.key, asked.range_end, asked.revision)
+        if asked.count_only:
+            return RangeResponse(self._keys.revision, count=count)
+        more = 0 < asked.limit < count
+        if more:
+            found = islice(found, asked.limit)
+        kvs = tuple(map(without_value, found) if asked.keys_only else found)
+        return RangeResponse(self._keys.revision, *arrange(request, kvs, more), count)
+
+    def _page(self, request: RangeRequest) -> RangeResponse:
+        """The records in order of the keys, up to the one that reaches PAGE_BYTES."""
         count, found = self._keys.find(request.key, request.range_end, request.revision)
         kvs: list[KeyValue] = []
         size, more = 0, False
         for each in () if request.count_only else found:
-            if size >= bytes_max or len(kvs) == request.limit > 0:
+            if size >= PAGE_BYTES or len(kvs) == request.limit > 0:
                 more = True
                 break
             record = without_value(each) if request.keys_only else each
@@ -335,13 +358,13 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
             self._keys.delete(key)
         self._finish()
 
-    def _time_to_live(self, commit: Commit, id_: int) -> bytes:
+    def _time_to_live(self, commit: Commit, id_: int) -> bytes | Oversized:
         lease = self._leases.get(id_)
         if lease is None:
             return encode_message(TimeToLiveResponse(self._keys.revision))
         left = max(0, lease.due - self._executor.time) // 1000
         keys = tuple(self._keys.leased(id_))
-        return encode_message(TimeToLiveResponse(self._keys.revision, left, lease.ttl, keys))
+        return encode_response(TimeToLiveResponse(self._keys.revision, left, lease.ttl, keys))
 
     def _list_leases(self, commit: Commit) -> bytes:
         ids = sorted(self._leases, key=lambda id_: self._leases[id_].due)
@@ -385,8 +408,8 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
             raise TypeError("a member announces URLs")
         self._urls[member] = urls
 
-    def _list_urls(self, commit: Commit) -> bytes:
-        return encode_message(UrlsResponse(self._keys.revision, self._urls))
+    def _list_urls(self, commit: Commit) -> bytes | Oversized:
+        return encode_response(UrlsResponse(self._keys.revision, self._urls))
 
     def _size(self, commit: Commit) -> bytes:
         return encode_message(SizeResponse(self._keys.revision, self._keys.size_bytes))
@@ -432,13 +455,19 @@ class KeySpace:
         self.size_bytes = 0
         self.kept = 0
         self._records: dict[bytes, KeyValue] = {}
-        self._new: list[Change] = []  # changes since `finish`
+        # Changes since `finish`. They are encoded one by one then, because the history may keep only a few of them.
+        self._new: list[tuple[int, bytes, KeyValue | None, KeyValue | None]] = []
         self._history = ChangeHistory(-2)  # for etcd compacts at revision 0, too, the first time
         self._order = KeysInOrder()
         self._leased = _Leased()
 
     def __len__(self) -> int:
         return len(self._records)
+
+    @property
+    def changed_count(self) -> int:
+        """The number of changes since `finish`."""
+        return len(self._new)
 
     def get(self, key: bytes) -> KeyValue | None:
         """Return the record of the key."""
@@ -455,13 +484,14 @@ class KeySpace:
         return self._order.count(key, range_end), map(self._records.__getitem__, self._order.iterate(key, range_end))
 
     def _past(self, key: bytes, range_end: bytes, revision: int) -> list[KeyValue]:
+        since: Iterable[tuple[int, bytes, KeyValue | bytes | None, object]]
         since = chain(reversed(self._new), self._history.behind(revision))
         end = range_end or key + b"\0"
         held = {  # by each key before its first change since, which comes last
             each: old for _, each, old, _ in since if key <= each and (each < end or end == EVERYTHING)
         }
         records = [record for record in self.find(key, range_end)[1] if record.key not in held]
-        records += [_decode_record(old) for old in held.values() if old is not None]
+        records += [_decode_record(old) if isinstance(old, bytes) else old for old in held.values() if old is not None]
         return sorted(records, key=lambda record: record.key)
 
     def leased(self, lease: int) -> list[bytes]:
@@ -487,9 +517,7 @@ class KeySpace:
         self._changed(self.revision if self._new else self.revision + 1, key, old, None)
 
     def _changed(self, revision: int, key: bytes, old: KeyValue | None, new: KeyValue | None) -> None:
-        before = after = None
         if old is not None:
-            before = encode_message(old)
             self.size_bytes -= len(key) + len(old.value)
             if old.lease:
                 keys = self._leased[old.lease]
@@ -497,10 +525,9 @@ class KeySpace:
                 if not keys:
                     del self._leased[old.lease]
         if new is not None:
-            after = encode_message(new)
             self._count(new)
         self.revision = revision
-        self._new.append((revision, key, before, after))
+        self._new.append((revision, key, old, new))
 
     def _count(self, record: KeyValue) -> None:
         self.size_bytes += len(record.key) + len(record.value)
@@ -511,11 +538,18 @@ class KeySpace:
         """This revision is whole, and the next change begins another. Returns whether anything was changed."""
         if not self._new:
             return False
-        for change in self._new:
-            self._history.add(*change)
+        size = 0
+        for revision, key, old, new in self._new:
+            before = None if old is None else encode_message(old)
+            after = None if new is None else encode_message(new)
+            self._history.add(revision, key, before, after)
+            if self.kept:
+                size += len(key) + len(before or b"") + len(after or b"")
+                if size > BYTES_MAX or len(self._new) > COUNT_MAX:  # no answer to a watcher would hold this revision
+                    self._history.forget(revision)
+                    break
         if self.kept:
-            too_much = not fit_in_an_answer(self._new)
-            self._history.forget(self.revision if too_much else self.revision - self.kept)
+            self._history.forget(self.revision - self.kept)
         self._new.clear()
         return True
 

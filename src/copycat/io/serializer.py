@@ -8,6 +8,7 @@ are MessagePack (`values`) with extensions (`msgpack`). Nothing is ever pickled,
 Source: protocol §7.1; Serializer of Copycat (Aug 2015), with MessagePack for its own formats.
 """
 
+import sys
 from collections.abc import Callable, Generator, Iterator
 from copy import copy
 from datetime import date, datetime, time, timedelta
@@ -26,6 +27,7 @@ from copycat.io.buffer import Buffer, BufferReader, BufferUnderflow, BufferWrite
 from copycat.io.msgpack import (
     FLAT,
     READABLE_DEPTH_MAX,
+    SIMPLE,
     TUPLE,
     UNREADABLE,
     array_header,
@@ -43,6 +45,7 @@ from copycat.io.registry import (
     type_name,
 )
 from copycat.io.resolvers import PrimitiveTypeResolver, StdlibTypeResolver
+from copycat.io.sizes import PlainSize, ValueSize, encode_within, may_exceed
 from copycat.io.values import EncodingWithoutDefaults, ReadyBytes, StoredEncoding, ValueEncoding, encode_plain
 
 __all__ = [
@@ -230,12 +233,35 @@ class Serializer:
 
     def _within_limit(self, data: bytes) -> bytes:
         if len(data) > self.max_size:
-            raise TooLargeError(
-                f"a value of {len(data)} bytes; the limit is {self.max_size}: store it in parts",
-                size_bytes=len(data),
-                limit_bytes=self.max_size,
-            )
+            raise self._too_large(len(data))
         return data
+
+    def _too_large(self, size: int) -> TooLargeError:
+        return TooLargeError(
+            f"a value of {size} bytes; the limit is {self.max_size}: store it in parts",
+            size_bytes=size,
+            limit_bytes=self.max_size,
+        )
+
+    def _encode_result(self, value: object) -> bytes:
+        """`encode_value` for what a state machine returns, which may refer to one large object many times."""
+        if value.__class__ not in SIMPLE:
+            self._check_size(self._values, value)
+        return self.encode_value(value)
+
+    def _check_size(self, encoding: ValueEncoding, value: object) -> None:
+        """Raise the error of a value that is far too large, without building its encoding."""
+        if not may_exceed(value, self.max_size):
+            return
+        counted = ValueSize(encoding)
+        try:
+            counted.measure(value)
+        except SerializationError:
+            if counted.size > self.max_size:
+                raise
+            return  # the encoding itself finds the error early
+        if counted.size > self.max_size:
+            raise self._too_large(counted.size)
 
     def encode_row(self, row: tuple[Any, ...]) -> bytes:
         """`encode_value` of a tuple of None, bools, ints, texts and bytes: quicker, because nothing is looked at."""
@@ -265,6 +291,7 @@ class Serializer:
 
         None where it does not. Raises as `encode_value` for anything else.
         """
+        self._check_size(self._typed, value)
         data = self._within_limit(self._typed.encode(value))
         if is_deeper(data, READABLE_DEPTH_MAX):
             return None
@@ -390,12 +417,24 @@ class Serializer:
         Raises: SerializationError for what is nested deeper than 256, which not every Python could read; what msgspec
         raises for types that it does not know.
         """
+        return cast(bytes, self._encode_plain_within(value, sys.maxsize, True))
+
+    def _encode_plain_within(self, value: object, size_max: int, is_depth_limited: bool) -> bytes | int:
+        """`encode_plain`, but return only the size of a value that has more than `size_max` bytes.
+
+        Unless `is_depth_limited`, any nesting is accepted until Python raises RecursionError.
+        """
         try:
-            data = encode_plain(value)
-            if not is_deeper(data, READABLE_DEPTH_MAX):
+            data = encode_within(value, size_max)
+            if data is None:
+                measured = PlainSize(value, READABLE_DEPTH_MAX)
+                if not (is_depth_limited and measured.is_too_deep):
+                    return measured.size
+            elif not (is_depth_limited and len(data) > READABLE_DEPTH_MAX and is_deeper(data, READABLE_DEPTH_MAX)):
                 return data
         except RecursionError:
-            pass
+            if not is_depth_limited:
+                raise
         raise SerializationError(f"it is nested deeper than {READABLE_DEPTH_MAX} levels, or contains itself")
 
     def encode_state(self, value: object) -> bytes:
@@ -464,6 +503,7 @@ class Serializer:
 
         Raises: as `encode_value`, and SerializationError for a value that `decode_value(data, type)` would refuse.
         """
+        self._check_size(self._lasting, value)
         data = self._within_limit(self._lasting.encode(value))
         try:
             self.decode_value(data, type)

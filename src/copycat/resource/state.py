@@ -21,7 +21,7 @@ Source: protocol §6.
 
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Hashable, Iterable, Iterator, Sequence
+from collections.abc import Hashable, Iterable, Iterator
 from itertools import chain, islice
 from operator import itemgetter
 from typing import Any, Final, TypeVar
@@ -29,6 +29,8 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from copycat.errors import ConfigurationError
+from copycat.raft.machine.results import RESULT_BYTES_MAX as RESULT_BYTES_MAX
+from copycat.raft.protocol.operations import Oversized as Oversized
 from copycat.raft.protocol.state_machine import GAP, Commit, Derived, Executor, Session, StatePart, found_sessions
 
 T = TypeVar("T")
@@ -212,11 +214,6 @@ class ChangeHistory:
         """Take one part of the changes, in its order."""
         for change in rows(part, 4):
             self.add(*change)
-
-
-def fit_in_an_answer(changes: Sequence[Change]) -> bool:
-    """Whether those of one index, which no answer parts, are few and small enough."""
-    return len(changes) <= COUNT_MAX and sum(_size(*change[1:]) for change in changes) <= BYTES_MAX
 
 
 def _size(key: bytes, old: bytes | None, new: bytes | None) -> int:

@@ -35,8 +35,11 @@ class ReprCodec:
     def decode_value(self, data: bytes, kind: Any, /) -> Any:
         return eval(data)
 
-    def encode_plain(self, value: Any) -> bytes:
-        return Serializer().encode_plain(value)
+    def _encode_result(self, value: Any, /) -> bytes:
+        return self.encode_value(value)
+
+    def _encode_plain_within(self, value: Any, size_max: int, is_depth_limited: bool, /) -> bytes | int:
+        return Serializer()._encode_plain_within(value, size_max, is_depth_limited)
 
     def encode_state(self, value: Any) -> bytes:
         return self.encode_value(value)

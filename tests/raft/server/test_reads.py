@@ -66,7 +66,10 @@ class Codec:
     def decode_value(self, data: bytes, kind: Any, /) -> Any:
         raise NotImplementedError
 
-    def encode_plain(self, value: Any) -> bytes:
+    def _encode_result(self, value: Any, /) -> bytes:
+        raise NotImplementedError
+
+    def _encode_plain_within(self, value: Any, size_max: int, is_depth_limited: bool, /) -> bytes | int:
         raise NotImplementedError
 
     def encode_state(self, value: Any) -> bytes:

@@ -4,15 +4,19 @@ from collections.abc import Iterable
 from typing import Any
 
 from copycat.errors import Outcome, SerializationError
-from copycat.raft.machine.host import UNCHANGING, MachineHost, ReplicaContext, require_ordinary
+from copycat.raft.machine.host import MachineHost, ReplicaContext, require_ordinary
+from copycat.raft.machine.results import SCALARS
 from copycat.raft.machine.sessions import NO_SESSION, ServerSession
 from copycat.raft.machine.timers import Timer
 from copycat.raft.protocol import levels
 from copycat.raft.protocol.entries import Recorded
-from copycat.raft.protocol.operations import Encoded, OperationFailure, ValueCodec
+from copycat.raft.protocol.operations import Encoded, OperationFailure, Oversized, ValueCodec
 from copycat.raft.protocol.state_machine import Commit, StateMachine, levels_of
 
 TARGET = 0
+
+_FIXED = frozenset({str, bytes, OperationFailure, Oversized})
+"""Results other than SCALARS that no later operation of a batch can change."""
 
 
 class SingleMachine:
@@ -39,27 +43,37 @@ class SingleMachine:
         as_returned = context.has(
             levels.Level.RESULTS_AS_RETURNED if len(operations) > 1 else levels.Level.DEPTH_LIMITED
         )
-        if as_returned:
-            results = [self._as_it_is(result) for result in results]
+        take = self._as_it_is if as_returned else self._unless_changeable
+        results = list(map(take, results))
         done = len(results)
         for index, operation in enumerate(operations[done:], first_index + done):
             context.index = index
             if operation[0] != TARGET:
-                results.append(_nothing_at(operation[0]))
+                results.append(take(_nothing_at(operation[0])))
             else:
                 commit = Commit(index, context.wall_ms, session, operation[1])
-                result = host.execute(host.table.commands, commit, operation)
-                results.append(self._as_it_is(result) if as_returned else result)
-        return results
+                results.append(take(host.execute(host.table.commands, commit, operation)))
+        if as_returned:
+            return results
+        return [result if result.__class__ in _FIXED else self._as_it_is(result) for result in results]
+
+    def _unless_changeable(self, result: Any) -> Any:
+        """Count a result now, unless it must be encoded as it is at the end of the batch."""
+        return self._context.budget.add(result) if result.__class__ in _FIXED else result
 
     def _as_it_is(self, result: Any) -> Any:
-        """Encode what a later command could still change, as it is now."""
-        if result.__class__ in UNCHANGING or result.__class__ is OperationFailure:
+        """Encode what a later command could still change, as it is now, and count the result."""
+        if result.__class__ in SCALARS:
             return result
-        try:
-            return Encoded(self._host.encode(result))
-        except (SerializationError, TypeError, ValueError, OverflowError, RecursionError) as error:
-            return OperationFailure("SerializationError", f"the result cannot be sent: {error}", Outcome.APPLIED)
+        budget = self._context.budget
+        if result.__class__ not in _FIXED:
+            try:
+                result = self._host.encode(result, budget.size_max)
+            except (SerializationError, TypeError, ValueError, OverflowError, RecursionError) as error:
+                result = OperationFailure("SerializationError", f"the result cannot be sent: {error}", Outcome.APPLIED)
+            if result.__class__ is bytes:
+                result = Encoded(result)
+        return budget.add(result)
 
     def query(self, session: ServerSession | None, operations: list[list[Any]], *, alike: bool) -> list[Any]:
         """The results of a batch of queries."""
@@ -67,14 +81,14 @@ class SingleMachine:
         results: list[Any] = []
         if alike and operations[0][0] == TARGET:
             commit = Commit(context.index, context.wall_ms, session or NO_SESSION, operations[0][1])
-            results = host.execute_many(host.table.queries, commit, operations)
+            results = list(map(self._as_it_is, host.execute_many(host.table.queries, commit, operations)))
         for operation in operations[len(results) :]:
             if operation[0] != TARGET:
-                results.append(_nothing_at(operation[0]))
+                results.append(self._as_it_is(_nothing_at(operation[0])))
             else:
                 commit = Commit(context.index, context.wall_ms, session or NO_SESSION, operation[1])
-                results.append(host.execute(host.table.queries, commit, operation))
-        return [self._as_it_is(result) for result in results]
+                results.append(self._as_it_is(host.execute(host.table.queries, commit, operation)))
+        return results
 
     def session_began(self, session: ServerSession) -> None:
         self._host.session_began(session)

@@ -116,6 +116,21 @@ class Encoded:
     def __init__(self, data: bytes) -> None:
         self.data = data
 
+    def __len__(self) -> int:
+        return len(self.data)
+
+
+class Oversized:
+    """Stands for a result or an event that is too large to be sent. Its length is that of the encoding."""
+
+    __slots__ = ("_size",)
+
+    def __init__(self, size: int) -> None:
+        self._size = size
+
+    def __len__(self) -> int:
+        return self._size
+
 
 ErrorClasses = Mapping[str, type[Exception]]
 """By name, those exceptions of a state machine that callers get as themselves, because both know the class; instead of
@@ -212,8 +227,14 @@ class ValueCodec(Protocol):
 
     def decode_key(self, data: bytes, kind: Any, /) -> Any: ...
 
-    def encode_plain(self, value: Any) -> bytes:
-        """Encode what MessagePack knows, as such. Raises SerializationError for what not every Python could read."""
+    def _encode_result(self, value: Any, /) -> bytes:
+        """`encode_value`, which does not build a value that is far too large."""
+
+    def _encode_plain_within(self, value: Any, size_max: int, is_depth_limited: bool, /) -> bytes | int:
+        """Encode what MessagePack knows, as such; of a value above `size_max`, return only the size.
+
+        Raises SerializationError for what not every Python could read, if `is_depth_limited`.
+        """
 
     def encode_by_type(self, value: Any, kind: Any, /) -> bytes | None:
         """Encode what `encode_value` refuses for Enums that are not registered, if `kind` names them; else None."""
@@ -417,7 +438,7 @@ class Method:
     def encode_result(self, codec: ValueCodec, result: Any, *, by_type: bool) -> Any:
         """Encode what it returned, as it travels. by_type: whether all members take Enums that the annotation names."""
         try:
-            return codec.encode_value(result)
+            return codec._encode_result(result)
         except SerializationError:
             data = codec.encode_by_type(result, self._hints["return"]) if by_type else None
             if data is None:

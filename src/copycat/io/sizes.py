@@ -1,0 +1,190 @@
+"""Encodes a value only if it is small enough, and otherwise calculates its size.
+
+A value that refers to one large object many times takes little memory, but its encoding has a copy for each reference.
+The functions here never allocate that encoding. The sizes are exact and the errors are those of the encoder, because
+members store both in their sessions and must agree with members that encode the whole value.
+"""
+
+import dataclasses
+from collections.abc import Iterable
+from copy import copy
+from itertools import chain
+from operator import length_hint
+from typing import Any, Final
+
+import msgspec
+
+from copycat.io.msgpack import FLAT, array_header, bytes_header, is_deeper, map_header
+from copycat.io.values import ValueEncoding, encode_plain
+
+FIRST_BUFFER_BYTES: Final = 1 << 10
+BUFFER_GROWTH: Final = 4
+
+REMEMBERED_BYTES_MIN: Final = 256
+"""The size of a larger object is calculated once, however often the value refers to it."""
+
+_encode_into: Final = msgspec.msgpack.Encoder().encode_into
+
+_NIL: Final = msgspec.Raw(b"\xc0")
+_NOTHING: Final = msgspec.Raw(b"")
+
+
+def encode_within(value: Any, size_max: int) -> bytes | None:
+    """Encode a value as plain MessagePack, and give up soon after `size_max` bytes.
+
+    Returns:
+        The encoding, or None if it has more than `size_max` bytes.
+
+    Raises:
+        Exception: What msgspec raises for a part that it reaches and cannot encode.
+    """
+    capacity = FIRST_BUFFER_BYTES
+    while True:
+        buffer = bytearray(capacity)
+        # Python does not resize a bytearray that has a view. That is the only way to stop msgspec at a given size.
+        view = memoryview(buffer)
+        try:
+            _encode_into(value, buffer)
+        except BufferError:
+            view.release()
+        else:
+            return bytes(buffer) if len(buffer) <= size_max else None
+        if capacity > size_max:
+            return None
+        if capacity == FIRST_BUFFER_BYTES and value.__class__ is list and FLAT.issuperset(map(type, value)):
+            # Most large results are such lists, and adding up their members is cheaper than more attempts.
+            if sum(map(length_hint, value)) > size_max:
+                return None
+            data = encode_plain(value)
+            return data if len(data) <= size_max else None
+        # msgspec asks for more room when a buffer is exactly full.
+        capacity = min(capacity * BUFFER_GROWTH, size_max + FIRST_BUFFER_BYTES)
+
+
+class PlainSize:
+    """The size of a value as plain MessagePack. Raises what msgspec raises for a part that it cannot encode.
+
+    Args:
+        value: The value to measure.
+        depth_max: The nesting that `is_too_deep` refers to.
+
+    Attributes:
+        size: The length of the encoding.
+        is_too_deep: What `is_deeper` returns for the encoding.
+    """
+
+    def __init__(self, value: Any, depth_max: int) -> None:
+        # An entry holds its object, so that no other object gets the same id.
+        self._known: dict[tuple[int, int], tuple[int, Any]] = {}
+        self.is_too_deep = False
+        self.size = self._measure(value, depth_max)
+
+    def _measure(self, value: Any, depth: int) -> int:
+        if value.__class__ is bytes:
+            return len(bytes_header(len(value))) + len(value)
+        if (known := self._known.get((id(value), depth))) is not None:
+            return known[0]
+        if isinstance(value, msgspec.Struct):
+            size = self._measure_struct(value, depth)
+        elif (container := _open(value)) is None:
+            size = self._measure_whole(value, depth)
+        else:
+            header, members = container
+            self.is_too_deep |= depth <= 0
+            size = len(header)
+            for member in members:
+                size += self._measure(member, depth - 1)
+        if size > REMEMBERED_BYTES_MIN:
+            self._known[id(value), depth] = size, value
+        return size
+
+    def _measure_whole(self, value: Any, depth: int) -> int:
+        data = encode_plain(value)
+        if value.__class__ not in FLAT:
+            self.is_too_deep |= is_deeper(data, depth)
+        return len(data)
+
+    def _measure_struct(self, value: msgspec.Struct, depth: int) -> int:
+        """Encode a copy without its large fields, so that msgspec applies the options of the class."""
+        shell = copy(value)
+        defaults = set(map(id, value.__struct_defaults__))  # which msgspec may omit
+        omitted = 0
+        for name in value.__struct_fields__:
+            member = getattr(value, name)
+            if member is msgspec.UNSET or id(member) in defaults:
+                continue
+            size = self._measure(member, depth - 1)
+            if size > REMEMBERED_BYTES_MIN:
+                msgspec.structs.force_setattr(shell, name, _NIL)
+                omitted += size - len(_NIL)
+        return self._measure_whole(shell, depth) + omitted
+
+
+def _open(value: Any) -> tuple[bytes, Iterable[Any]] | None:
+    """Return the header and the members of a container as msgspec writes them, or None for any other value."""
+    if isinstance(value, list | tuple | set | frozenset):
+        return array_header(len(value)), value
+    if isinstance(value, dict):
+        return map_header(len(value)), chain.from_iterable(dict.items(value))
+    if dataclasses.is_dataclass(value) and not isinstance(value, type):
+        fields = [(each.name, getattr(value, each.name, msgspec.UNSET)) for each in dataclasses.fields(value)]
+        return map_header(len(fields)), chain.from_iterable(each for each in fields if each[1] is not msgspec.UNSET)
+    return None
+
+
+def may_exceed(value: Any, size_max: int) -> bool:
+    """Estimate quickly whether a `ValueEncoding` makes more than `size_max` bytes of a value.
+
+    If this returns False, the encoding may still be larger, but only by the headers of its extensions.
+    """
+    try:
+        return encode_within(value, size_max) is None
+    except Exception:  # the encoding knows more types than msgspec, and has errors of its own
+        return True
+
+
+class ValueSize:
+    """Calculates the size of a value in a `ValueEncoding`.
+
+    A copy of the encoding walks the value. Each part is counted and replaced by zero bytes, so the containers that the
+    encoding builds stay small.
+
+    Attributes:
+        size: The bytes counted so far; after `measure`, the length of the encoding.
+    """
+
+    def __init__(self, encoding: ValueEncoding) -> None:
+        self.size = 0
+        self._known: dict[tuple[int, int], tuple[int, Any]] = {}  # as in PlainSize
+        self._encoding = encoding
+
+    def measure(self, value: Any) -> None:
+        """Count the bytes of a value. Raises as `ValueEncoding.encode`."""
+        self._encoding = copy(self._encoding)
+        self._encoding._plain = self._count  # type: ignore[method-assign]  # only in this copy
+        try:
+            self._encoding.encode(value)
+        finally:
+            del self._encoding._plain  # which would keep the value alive until the next collection
+
+    def _count(self, value: Any, depth: int, trusting: bool) -> msgspec.Raw:
+        if (known := self._known.get((id(value), depth))) is not None:
+            self.size += known[0]
+            return _NOTHING
+        before = self.size
+        # Without `trusting`, the encoding passes every member of a container to this method.
+        plain = ValueEncoding._plain(self._encoding, value, depth, False)
+        if plain.__class__ is msgspec.msgpack.Ext:
+            self.size += len(plain.data)
+            self.size += _extension_header_bytes(self.size - before)
+        else:
+            self.size += len(encode_plain(plain))
+        if self.size - before > REMEMBERED_BYTES_MIN:
+            self._known[id(value), depth] = self.size - before, value
+        return _NOTHING
+
+
+def _extension_header_bytes(size: int) -> int:
+    if size in (1, 2, 4, 8, 16):
+        return 2
+    return len(bytes_header(size)) + 1
