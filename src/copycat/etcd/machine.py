@@ -60,7 +60,7 @@ from copycat.resource import (
     rows,
     section,
 )
-from copycat.resource.state import BYTES_MAX, COUNT_MAX, ChangeHistory, Oversized
+from copycat.resource.state import ChangeHistory, Oversized, fit_in_an_answer
 
 # Messages come and go encoded. Where a result is a number instead, nothing was done: that of an EtcdRefusal.
 WRITE: Final = 1  # RequestOp -> ResponseOp
@@ -545,7 +545,7 @@ class KeySpace:
             self._history.add(revision, key, before, after)
             if self.kept:
                 size += len(key) + len(before or b"") + len(after or b"")
-                if size > BYTES_MAX or len(self._new) > COUNT_MAX:  # no answer to a watcher would hold this revision
+                if not fit_in_an_answer(len(self._new), size):
                     self._history.forget(revision)
                     break
         if self.kept:

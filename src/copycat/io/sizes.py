@@ -113,10 +113,13 @@ class PlainSize:
             member = getattr(value, name)
             if member is msgspec.UNSET or id(member) in defaults:
                 continue
+            was_too_deep = self.is_too_deep
             size = self._measure(member, depth - 1)
             if size > REMEMBERED_BYTES_MIN:
                 msgspec.structs.force_setattr(shell, name, _NIL)
                 omitted += size - len(_NIL)
+            else:
+                self.is_too_deep = was_too_deep  # it stays in the copy, where msgspec may omit it
         return self._measure_whole(shell, depth) + omitted
 
 

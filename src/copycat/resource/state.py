@@ -216,6 +216,11 @@ class ChangeHistory:
             self.add(*change)
 
 
+def fit_in_an_answer(count: int, size: int) -> bool:
+    """Whether `count` changes of one index with `size` bytes, which no answer parts, are few and small enough."""
+    return count <= COUNT_MAX and size <= BYTES_MAX
+
+
 def _size(key: bytes, old: bytes | None, new: bytes | None) -> int:
     return len(key) + len(old or b"") + len(new or b"")
 

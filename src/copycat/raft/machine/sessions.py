@@ -219,7 +219,7 @@ UNBOUNDED = 1 << 60
 
 class EventBatch(Struct, eq=False):
     """The events that one index had for a session, each encoded, and their size; `previous` is the index of the batch
-    before."""
+    before. A large event may be a `SharedEvent` instead of bytes."""
 
     index: int
     previous: int

@@ -55,7 +55,12 @@ class SingleMachine:
                 results.append(take(host.execute(host.table.commands, commit, operation)))
         if as_returned:
             return results
-        return [result if result.__class__ in _FIXED else self._as_it_is(result) for result in results]
+        return [result if result.__class__ in _FIXED else self._at_end_of_batch(result) for result in results]
+
+    def _at_end_of_batch(self, result: Any) -> Any:
+        """Encode a result at the levels where that waits. The executor words the failure of one that cannot be."""
+        encoded = self._as_it_is(result)
+        return result if encoded.__class__ is OperationFailure else encoded
 
     def _unless_changeable(self, result: Any) -> Any:
         """Count a result now, unless it must be encoded as it is at the end of the batch."""

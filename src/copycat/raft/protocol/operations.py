@@ -132,6 +132,31 @@ class Oversized:
         return self._size
 
 
+class SharedEvent:
+    """An encoded event that is kept as its own header and the end of another event. `bytes(event)` joins them.
+
+    Events for different handles differ only in the number of the handle, so a large one is kept once for all.
+    """
+
+    __slots__ = ("_header", "_rest")
+
+    def __init__(self, header: bytes, rest: memoryview) -> None:
+        self._header = header
+        self._rest = rest
+
+    def __len__(self) -> int:
+        return len(self._header) + len(self._rest)
+
+    def __bytes__(self) -> bytes:
+        return self._header + self._rest
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, bytes | SharedEvent) and bytes(self) == bytes(other)
+
+    def __hash__(self) -> int:
+        return hash(bytes(self))
+
+
 ErrorClasses = Mapping[str, type[Exception]]
 """By name, those exceptions of a state machine that callers get as themselves, because both know the class; instead of
 others they get an ApplicationError. See `StateMachine`, `errors`."""

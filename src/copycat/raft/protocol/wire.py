@@ -15,6 +15,7 @@ Source: protocol §5.1, §5.8, §8.4, §10.8, §10.9, §10.11.
 import enum
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain, pairwise
 from struct import Struct
 from struct import error as StructError  # noqa: N812  # a class
 from typing import Any, Final, Protocol
@@ -24,7 +25,7 @@ import msgspec
 from copycat.errors import Outcome, ProtocolError
 from copycat.io.msgpack import FLAT, UNREADABLE, array_header, bytes_header
 from copycat.raft.protocol.entries import NOT_YET, Pieces
-from copycat.raft.protocol.operations import RESULT_TOO_LARGE, RESULTS_TOO_LARGE, Encoded, OperationFailure
+from copycat.raft.protocol.operations import RESULT_TOO_LARGE, RESULTS_TOO_LARGE, Encoded, OperationFailure, SharedEvent
 from copycat.raft.protocol.rights import UNKNOWN_CALLER, Caller
 
 
@@ -133,7 +134,14 @@ HEADER_BACKUP_READY = Struct("<BQQQ")  # tag, request, index, size in bytes
 HEADER_BACKUP_PIECE = Struct("<BQQ")  # tag, request, offset; then the bytes
 HEADER_BACKUP_REFUSED = Struct("<BQB")  # tag, request, reason; then UTF-8 detail
 
-encode_msgpack = msgspec.msgpack.Encoder().encode
+
+def _encode_shared_event(value: Any) -> bytes:
+    if isinstance(value, SharedEvent):
+        return bytes(value)
+    raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported")
+
+
+encode_msgpack = msgspec.msgpack.Encoder(enc_hook=_encode_shared_event).encode
 
 
 def unpack(header: Struct, frame: bytes) -> tuple[Any, ...]:
@@ -260,7 +268,7 @@ def _decode_failure(code: int, data: memoryview) -> OperationFailure:
 _encode_results = msgspec.msgpack.Encoder(enc_hook=_encode_special).encode
 _encode_marked_results = msgspec.msgpack.Encoder(enc_hook=_encode_special_marked).encode
 _result_decoder = msgspec.msgpack.Decoder(list[Any], ext_hook=_decode_failure)
-encode_operations: Callable[[list[Any]], bytes] = encode_msgpack
+encode_operations: Callable[[list[Any]], bytes] = msgspec.msgpack.Encoder().encode
 _decode_operations = msgspec.msgpack.Decoder(list[list[Any]]).decode
 _decode_plain_operations = msgspec.msgpack.Decoder(list[list[bytes | int | float | bool | None]]).decode
 
@@ -334,8 +342,15 @@ class Events(Protocol):
 
 def encode_events(session: int, previous: int, batches: Iterable[Events]) -> bytes:
     """An EVENTS frame. Each batch is an array: its index, then its events, which were encoded when published."""
-    packed = [join_array([encode_msgpack(batch.index), *batch.events]) for batch in batches]
+    packed = [_join_events([encode_msgpack(batch.index), *batch.events]) for batch in batches]
     return HEADER_EVENTS.pack(Tag.EVENTS, session, previous) + join_array(packed)
+
+
+def _join_events(items: list[bytes]) -> bytes:
+    try:
+        return join_array(items)
+    except TypeError:  # one is a SharedEvent, which is too rare to look for first
+        return join_array(list(map(bytes, items)))
 
 
 def decode_events(frame: bytes) -> list[list[Any]]:
@@ -349,7 +364,7 @@ def decode_events(frame: bytes) -> list[list[Any]]:
 
 def encode_events_part(session: int, previous: int, index: int, before: int, events: list[bytes], last: bool) -> bytes:
     """An EVENTS_PART frame: some events of one index, which follow the first `before`."""
-    return HEADER_EVENTS_PART.pack(Tag.EVENTS_PART, session, previous, index, before, last) + join_array(events)
+    return HEADER_EVENTS_PART.pack(Tag.EVENTS_PART, session, previous, index, before, last) + _join_events(events)
 
 
 def decode_events_part(frame: bytes) -> tuple[int, int, bool, list[Any]]:
@@ -462,14 +477,34 @@ def decode_chunks(chunks: Iterable[bytes]) -> Iterator[list[Any]]:
 
 def _encode_record(record: list[Any]) -> Iterator[bytes]:
     """One record, whole or in pieces."""
-    parts = [encode_msgpack(record)] if record[-1].__class__ is not Pieces else _packed(*record)
-    left = sum(map(len, parts))
-    if left <= PIECE_BYTES:
-        yield b"".join(parts)
+    parts = iter(encode_in_parts(record))
+    first: list[bytes] = []
+    size = 0
+    for part in parts:
+        first.append(part)
+        size += len(part)
+        if size > PIECE_BYTES:
+            break
+    else:
+        yield b"".join(first)
         return
-    for piece in _cut(parts):
-        left -= len(piece)
-        yield encode_msgpack([PIECE, piece, left > 0])
+    for piece, following in pairwise(chain(_cut(chain(first, parts)), [None])):
+        yield encode_msgpack([PIECE, piece, following is not None])
+
+
+def encode_in_parts(record: list[Any]) -> Iterable[bytes]:
+    """Encode a record of a snapshot as parts that follow one another.
+
+    If the record ends with a list, such as the events of an index, each member is encoded when it is asked for: all
+    together may be far larger than the memory that they take.
+    """
+    last = record[-1]
+    if last.__class__ is Pieces:
+        return _packed(*record)
+    if last.__class__ is not list:
+        return [encode_msgpack(record)]
+    head = [array_header(len(record)), *map(encode_msgpack, record[:-1]), array_header(len(last))]
+    return chain(head, map(encode_msgpack, last))
 
 
 def _packed(kind: int, part: Pieces) -> list[bytes]:

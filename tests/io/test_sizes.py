@@ -1,0 +1,173 @@
+"""Calculated sizes equal the lengths of the encodings, and a bounded encoding equals an unbounded one."""
+
+import enum
+import tracemalloc
+from collections import OrderedDict
+from dataclasses import dataclass, field
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+from random import Random
+from typing import Any, NamedTuple
+from uuid import UUID
+
+import msgspec
+import pytest
+
+from copycat.errors import SerializationError, TooLargeError
+from copycat.io import sizes
+from copycat.io.msgpack import is_deeper
+from copycat.io.serializer import Serializer
+from copycat.io.sizes import PlainSize, encode_within
+from copycat.io.values import encode_plain
+
+LARGE = bytes(1 << 20)
+
+
+class Color(enum.Enum):
+    RED = "red"
+
+
+class Pair(NamedTuple):
+    left: Any
+    right: Any
+
+
+@dataclass
+class Record:
+    first: Any
+    _second: Any = None
+    third: list[Any] = field(default_factory=list)
+
+
+@dataclass
+class RegisteredRecord:
+    first: Any
+
+
+class Row(msgspec.Struct, array_like=True, frozen=True, tag=7):
+    first: Any
+    second: Any = None
+
+
+class Sparse(msgspec.Struct, omit_defaults=True, tag="sparse", rename="upper"):
+    first: Any = None
+    second: Any = "x" * 300
+    third: Any = msgspec.UNSET
+    fourth: list[Any] = []
+
+
+class Opaque:
+    """Writes itself, so msgspec does not see what it holds."""
+
+    def __init__(self, data: bytes = b"") -> None:
+        self.data = data
+
+    def write_object(self, buffer: Any, serializer: Serializer) -> None:
+        buffer.write_bytes(self.data)
+
+    def read_object(self, buffer: Any, serializer: Serializer) -> None:
+        self.data = buffer.read_bytes(buffer.remaining)
+
+
+def serializer(max_size: int = 1 << 20) -> Serializer:
+    return Serializer(max_size=max_size).register(RegisteredRecord, id=1).register(Opaque, id=2).register(Color)
+
+
+def draw(random: Random, depth: int, *, is_plain: bool) -> Any:
+    """Draw a value that msgspec encodes if `is_plain`, and otherwise one that the serializer encodes."""
+    length = random.choice([0, 1, 2, 3, 4, 7, 8, 15, 16, 31, 32, 254, 255, 256, 300])
+    if not depth or random.random() < 0.3:
+        common = [None, True, -33, 2**40, 1.5, bytes(length), "x" * length, "é" * length, Color.RED, Decimal("1.5")]
+        common += [UUID(int=1), date(2020, 1, 2), datetime(2020, 1, 2, tzinfo=UTC), timedelta(3), bytes(65_535)]
+        own = [bytearray(length), msgspec.msgpack.Ext(1, b"\x91\x90")] if is_plain else [2**70, Opaque(bytes(length))]
+        return random.choice(common + own)
+    one, other = (draw(random, depth - 1, is_plain=is_plain) for _ in range(2))
+    many = [one, other] * random.choice([0, 1, 8]) if depth < 3 else [one, other, one]
+    containers = [many, tuple(many), dict(enumerate(many)), {(1, "a"): one}, {"x" * length, 1}, frozenset([length])]
+    containers += [Record(one, other), Row(one, other), Sparse(one), Sparse(third=one, fourth=[other])]
+    containers += [Pair(one, other), OrderedDict(key=one)] if is_plain else [RegisteredRecord(one)]
+    return random.choice(containers)
+
+
+def test_the_plain_size_and_depth_are_those_of_the_encoding() -> None:
+    for seed in range(500):
+        value = draw(Random(seed), 4, is_plain=True)
+        data = encode_plain(value)
+        measured = PlainSize(value, seed % 5)
+
+        assert (measured.size, measured.is_too_deep) == (len(data), is_deeper(data, seed % 5)), seed
+
+
+def test_a_bounded_encoding_is_complete_up_to_the_limit_and_absent_beyond() -> None:
+    for seed in range(300):
+        value = draw(Random(seed), 3, is_plain=True)
+        data = encode_plain(value)
+
+        assert encode_within(value, len(data)) == data, seed
+        assert encode_within(value, len(data) - 1) is None, seed
+
+
+def test_the_encoder_can_be_stopped_at_every_byte(monkeypatch: pytest.MonkeyPatch) -> None:
+    values = [draw(Random(seed), 2, is_plain=True) for seed in range(300)]
+    for value in values:
+        data = encode_plain(value)
+        for capacity in range(1, min(len(data), 80)):
+            monkeypatch.setattr(sizes, "FIRST_BUFFER_BYTES", capacity)
+            assert encode_within(value, len(data)) == data
+
+
+def test_a_result_that_is_too_large_is_refused_with_the_size_of_its_encoding() -> None:
+    unlimited, limited = serializer(1 << 30), serializer(0)
+    for seed in range(500):
+        value = [draw(Random(seed), 4, is_plain=False)]
+        with pytest.raises(TooLargeError) as raised:
+            limited._encode_result(value)
+
+        assert raised.value.size_bytes == len(unlimited.encode_value(value)), seed
+
+
+def test_a_result_of_exactly_the_limit_is_encoded() -> None:
+    for seed in range(200):
+        value = [draw(Random(seed), 3, is_plain=False)]
+        data = serializer(1 << 30).encode_value(value)
+
+        assert serializer(len(data))._encode_result(value) == data, seed
+
+
+def doubled(value: Any, times: int) -> Any:
+    for _ in range(times):
+        value = [value, value]
+    return value
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        [LARGE] * 1000,
+        (LARGE.decode(),) * 1000,
+        [(number, LARGE) for number in range(100)],
+        dict.fromkeys(range(1000), Record(LARGE)),
+        [RegisteredRecord(LARGE)] * 1000,
+        [Row(LARGE)] * 1000,
+        [Opaque(LARGE)] * 1000,
+        doubled(1, 40),
+    ],
+    ids=["list", "texts", "tuples", "records", "registered", "structs", "opaque", "doubled"],
+)
+@pytest.mark.parametrize("method", ["_encode_result", "encode_by_type", "encode_lasting"])
+def test_many_references_to_one_value_are_refused_without_copies(value: Any, method: str) -> None:
+    encode = getattr(serializer(), method)
+    tracemalloc.start()
+    try:
+        with pytest.raises(TooLargeError):
+            encode(value) if method == "_encode_result" else encode(value, Any)
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+
+    assert peak < 16 << 20
+
+
+def test_a_large_result_with_an_unknown_type_fails_for_that_type() -> None:
+    with pytest.raises(SerializationError, match="object cannot be a value"):
+        serializer()._encode_result([(LARGE,)] * 3 + [object()])

@@ -1,0 +1,197 @@
+"""A small request that asks for a huge result takes little memory, and its command still takes effect."""
+
+import tracemalloc
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import pytest
+
+from copycat.collections import map_machine
+from copycat.etcd import machine as etcd
+from copycat.etcd.messages import EVERYTHING, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
+from copycat.raft.machine.snapshot import capture
+from copycat.raft.protocol.operations import RESULT_TOO_LARGE
+from copycat.raft.protocol.wire import (
+    decode_events,
+    decode_results,
+    encode_chunks,
+    encode_events,
+    encode_operations,
+)
+from copycat.resource.operations import CATALOG, TOGETHER
+from tests.releases.released import HERE
+from tests.resource.large_results import ASK, LISTEN, MIB, PUBLISH, RAISE, Member
+
+COUNT = 200
+"""Each request here asks for about so many MiB."""
+
+Request = Callable[[Member], list[list[Any]]]
+
+
+@contextmanager
+def little_memory(mebibytes: int = 64) -> Iterator[None]:
+    tracemalloc.start()
+    try:
+        yield
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak // MIB < mebibytes
+
+
+@pytest.fixture
+def member() -> Member:
+    member = Member(HERE)
+    member.run(member.put(b"large", bytes(MIB)), member.write(PutRequest(b"large", bytes(MIB))))
+    return member
+
+
+def kinds(outcomes: list[Any]) -> set[str]:
+    return {result.kind for run in outcomes for result in decode_results(run.data)}
+
+
+def transaction(*requests: Any) -> TxnRequest:
+    return TxnRequest(success=requests)
+
+
+RANGES = transaction(*[transaction(*[RangeRequest(b"large")] * 20)] * (COUNT // 20))
+PAST_RANGES = transaction(PutRequest(b"large"), *[RangeRequest(b"large", revision=2)] * COUNT)
+PUTS = transaction(*[PutRequest(b"large", prev_kv=True, ignore_value=True)] * COUNT)
+
+
+def conflict(member: Member) -> list[Any]:
+    """A transaction of the map whose reads are out of date, so that it returns the present values."""
+    return [CATALOG, 0, TOGETHER, encode_operations([[member.map, 0, map_machine.WRITE, [b"large", 1] * COUNT, []]])]
+
+
+COMMANDS: dict[str, Request] = {
+    "etcd ranges": lambda member: [member.write(RANGES)],
+    "etcd ranges in the past": lambda member: [member.write(PAST_RANGES)],
+    "etcd puts with prev_kv": lambda member: [member.write(PUTS)],
+    "etcd within a transaction": lambda member: [[CATALOG, 0, TOGETHER, encode_operations([member.write(RANGES)])]],
+    "a batch of etcd": lambda member: [member.write(transaction(RangeRequest(b"large")))] * COUNT,
+    "a batch of a map": lambda member: [member.put(b"large", b"", map_machine.PUT_IF_ABSENT)] * COUNT,
+    "a conflict": lambda member: [conflict(member)],
+    "references": lambda member: [member.returning("nested", MIB, COUNT)],
+    "a batch of lists": lambda member: [member.returning("list", MIB, 2)] * (COUNT // 2),
+    "a batch of texts": lambda member: [member.returning("text", MIB)] * COUNT,
+    "a batch of methods": lambda member: [member.typed("bytes", MIB - 10, 1)] * COUNT,
+    "a batch of errors": lambda member: [[member.amplifier, 0, RAISE, MIB]] * COUNT,
+}
+
+
+@pytest.mark.parametrize("name", COMMANDS)
+def test_the_result_of_a_command_is_not_built(name: str, member: Member) -> None:
+    batch = member.batch(*COMMANDS[name](member))
+    with little_memory():
+        outcomes = member.apply(batch)
+
+    assert kinds(outcomes) == {RESULT_TOO_LARGE}
+
+
+def test_the_result_of_a_method_is_not_built_and_the_method_runs(member: Member) -> None:
+    with little_memory():
+        outcomes = member.run(member.typed("nested", MIB, COUNT))
+
+    assert kinds(outcomes) == {"TooLargeError"}
+    assert member.executor.machines.machine(member.amplifier).calls == 1
+
+
+@pytest.mark.parametrize("level", [1, None])
+@pytest.mark.parametrize(
+    ("shape", "each", "count"), [("nested", COUNT, 1), ("list", 2, COUNT // 2), ("bytes", 1, COUNT)]
+)
+def test_a_machine_without_resources_builds_no_result_either(
+    shape: str, each: int, count: int, level: int | None
+) -> None:
+    member = Member(HERE, level, is_single=True)
+    with little_memory():
+        outcomes = member.run(*[member.returning(shape, MIB, each)] * count)
+
+    assert kinds(outcomes) == {RESULT_TOO_LARGE}
+    assert member.executor.machines.hosts[0].machine.calls == count
+
+
+QUERIES: dict[str, Request] = {
+    "etcd ranges": lambda member: [member.read(RANGES)],
+    "a batch of etcd": lambda member: [member.read(RangeRequest(b"large"))] * COUNT,
+    "get_many": lambda member: [[member.map, 0, map_machine.GET_MANY, [b"large"] * COUNT]],
+    "a batch of gets": lambda member: [[member.map, 0, map_machine.GET, b"large"]] * COUNT,
+    "a batch of entries": lambda member: [[member.map, 0, map_machine.ENTRY, b"large"]] * COUNT,
+    "a batch of pages": lambda member: [[member.map, 0, map_machine.PAGE, b"", b"", map_machine.ITEMS]] * COUNT,
+    "a batch of changes": lambda member: [[member.etcd, 0, etcd.CHANGES, 1]] * COUNT,
+    "references": lambda member: [member.returning("nested", MIB, COUNT, ASK)],
+}
+
+
+@pytest.mark.parametrize("name", QUERIES)
+def test_the_answer_to_a_query_is_not_built(name: str, member: Member) -> None:
+    queries = QUERIES[name](member)
+    with little_memory():
+        answer = member.ask(*queries)
+
+    if len(queries) > 1:
+        assert answer is None
+    else:
+        assert [each.kind for each in decode_results(answer or b"")] == [RESULT_TOO_LARGE]
+    assert decode_results(member.ask([member.map, 0, map_machine.GET, b"large"]) or b"") == [bytes(MIB)]
+
+
+def test_unreadable_queries_do_not_get_millions_of_errors(member: Member) -> None:
+    count = 2_000_000
+    with little_memory():
+        assert member.executor.query(None, bytes(count), count) is None
+
+
+@pytest.mark.parametrize("kept", [0, 100])
+def test_deleting_a_range_does_not_copy_it(kept: int, member: Member) -> None:
+    member.run([member.etcd, 0, etcd.KEEP, kept])
+    member.fill_etcd(80, MIB)
+    with little_memory():
+        outcomes = member.run(member.write(DeleteRangeRequest(EVERYTHING, EVERYTHING, prev_kv=True)))
+
+    assert kinds(outcomes) == {RESULT_TOO_LARGE}
+    assert len(member.executor.machines.machine(member.etcd)) == 0
+
+
+@pytest.mark.parametrize("is_one_block", [True, False])
+def test_equal_results_that_wait_for_acknowledgement_share_their_memory(is_one_block: bool, member: Member) -> None:
+    sessions = [member.register() for _ in range(10)]
+    put = member.put(b"large", b"", map_machine.PUT_IF_ABSENT)
+    batches = [member.batch(put, put, session=each, acknowledges=False) for each in sessions * (COUNT // 20)]
+    with little_memory():
+        for block in [batches] if is_one_block else [[each] for each in batches]:
+            member.apply(*block)
+
+    runs = [run for each in sessions for run in member.executor.sessions.get(each).runs]
+    assert len(runs) == COUNT
+    assert all(decode_results(run.data) == [bytes(MIB)] for run in runs)
+
+
+def test_an_event_for_many_handles_is_kept_once(member: Member) -> None:
+    member.run(*[[member.amplifier, instance, LISTEN] for instance in range(COUNT)])
+    with little_memory():
+        member.run([member.amplifier, 0, PUBLISH, False, MIB, 1])
+        snapshot_bytes = sum(map(len, encode_chunks(capture(member.executor))))
+
+    assert snapshot_bytes > COUNT * MIB
+
+
+def test_each_handle_gets_a_shared_event_under_its_own_number(member: Member) -> None:
+    instances = (300, 1, 70_000)
+    member.run(*[[member.amplifier, instance, LISTEN] for instance in instances])
+    member.run([member.amplifier, 0, PUBLISH, False, 2000, 1])
+
+    frame = encode_events(member.session, 0, member.executor.sessions.get(member.session).events.waiting())
+    ((_, *events),) = decode_events(frame)
+    assert events == [[member.amplifier, instance, 1, bytes(2000)] for instance in instances]
+
+
+@pytest.mark.parametrize("may_miss", [True, False])
+def test_an_event_that_is_too_large_is_not_built(may_miss: bool, member: Member) -> None:
+    member.run([member.amplifier, 1, LISTEN], [member.amplifier, 2, LISTEN])
+    with little_memory():
+        member.run([member.amplifier, 0, PUBLISH, may_miss, MIB, COUNT])
+
+    assert (member.executor.sessions.get(member.session) is not None) == may_miss
