@@ -245,14 +245,12 @@ class Serializer:
 
     def _encode_result(self, value: object) -> bytes:
         """`encode_value` for what a state machine returns, which may refer to one large object many times."""
-        if value.__class__ not in SIMPLE:
+        if value.__class__ not in SIMPLE and may_exceed(value, self.max_size):
             self._check_size(self._values, value)
         return self.encode_value(value)
 
     def _check_size(self, encoding: ValueEncoding, value: object) -> None:
-        """Raise the error of a value that is far too large, without building its encoding."""
-        if not may_exceed(value, self.max_size):
-            return
+        """Raise the error of a value that is too large, without building its encoding."""
         counted = ValueSize(encoding)
         try:
             counted.measure(value)
@@ -291,7 +289,8 @@ class Serializer:
 
         None where it does not. Raises as `encode_value` for anything else.
         """
-        self._check_size(self._typed, value)
+        if may_exceed(value, self.max_size):
+            self._check_size(self._typed, value)
         data = self._within_limit(self._typed.encode(value))
         if is_deeper(data, READABLE_DEPTH_MAX):
             return None
@@ -503,7 +502,8 @@ class Serializer:
 
         Raises: as `encode_value`, and SerializationError for a value that `decode_value(data, type)` would refuse.
         """
-        self._check_size(self._lasting, value)
+        if may_exceed(value, self.max_size):
+            self._check_size(self._lasting, value)
         data = self._within_limit(self._lasting.encode(value))
         try:
             self.decode_value(data, type)

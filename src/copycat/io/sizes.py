@@ -140,8 +140,14 @@ def may_exceed(value: Any, size_max: int) -> bool:
 
     If this returns False, the encoding may still be larger, but only by the headers of its extensions.
     """
+    buffer = bytearray(FIRST_BUFFER_BYTES)
+    _view = memoryview(buffer)  # as in `encode_within`, whose first attempt this is, without the copy
     try:
-        return encode_within(value, size_max) is None
+        try:
+            _encode_into(value, buffer)
+        except BufferError:
+            return encode_within(value, size_max) is None
+        return len(buffer) > size_max
     except Exception:  # the encoding knows more types than msgspec, and has errors of its own
         return True
 

@@ -1,0 +1,265 @@
+"""The largest result that each kind of request can ask for: a member's peak memory, and the time to the answer.
+
+    python -m benchmarks.large_results [WORD]
+
+Each case starts a new cluster whose members may take 1 GiB, stores a few megabytes, and sends requests that ask for
+far more. WORD selects the cases that have it in their names. It needs Linux and uvicorn, and prints a Markdown table.
+"""
+
+import argparse
+import asyncio
+import json
+import logging
+import resource
+import sys
+import time
+from base64 import b64encode
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
+from http.client import HTTPConnection
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from copycat.client import CopycatClient
+from copycat.collections import DistributedCache, DistributedMap
+from copycat.coordination import DistributedTopic
+from copycat.errors import CopycatError
+from copycat.etcd.messages import EVERYTHING, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
+from copycat.etcd.store import EtcdStore
+from copycat.resource import StateMachine, command
+from copycat.testing.processes import LOOPBACK, LocalCluster, free_ports
+
+MIB = 1 << 20
+MEMORY_CAP = 1 << 30
+VALUE = bytes(1_000_000)
+TIMEOUT_S = 60
+ETCD_PATH = "etcd"
+
+Request = Callable[[], Awaitable[object]]
+
+
+class Repeater(StateMachine, name="benchmarks.repeater"):
+    """A user's state machine whose result refers to one value many times."""
+
+    @command
+    def repeat(self, count: int) -> list[tuple[int, bytes]]:
+        return [(number, VALUE) for number in range(count)]
+
+
+class CappedCluster(LocalCluster):
+    """Three members that may take MEMORY_CAP each. Member "a" has a port for etcd's clients."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory)
+        (self.etcd_port,) = free_ports(1)
+
+    def command(self, name: str) -> list[str]:
+        etcd = ["--etcd", f"{LOOPBACK}:{self.etcd_port}"] if name == "a" else []
+        return [*super().command(name), "--resources", "benchmarks.large_results:Repeater", *etcd]
+
+    def cap(self) -> None:
+        """Apply the cap to the running members."""
+        for name in self.started:
+            resource.prlimit(self.process_id(name), resource.RLIMIT_DATA, (MEMORY_CAP, MEMORY_CAP))
+
+    def peak_bytes(self) -> int | None:
+        """Return the largest peak of resident memory among the members, or None if one has ended."""
+        peaks = []
+        for name in self.started:
+            _, found, rest = Path(f"/proc/{self.process_id(name)}/status").read_text().partition("VmHWM:")
+            if not found:
+                return None
+            peaks.append(int(rest.split()[0]) * 1024)
+        return max(peaks)
+
+
+@dataclass(frozen=True)
+class Setting:
+    """What a case works with. `stack` closes further clients."""
+
+    cluster: CappedCluster
+    client: CopycatClient
+    leader: str
+    stack: AsyncExitStack
+
+
+async def idle(setting: Setting) -> Request:
+    values = await setting.client.create("map", DistributedMap[str, bytes])
+    await values.put("large", VALUE)
+    return lambda: values.get("large")
+
+
+async def filled_store(setting: Setting, count: int, size: int) -> EtcdStore:
+    store = await setting.client.create(ETCD_PATH, EtcdStore)
+    step = max(1, MIB // size)
+    for first in range(0, count, step):
+        numbers = range(first, min(count, first + step))
+        await asyncio.gather(*[store.put(PutRequest(b"%05d" % each, bytes(size))) for each in numbers])
+    return store
+
+
+def ranges(request: Callable[[int], RangeRequest], *writes: PutRequest, parts: int = 63) -> TxnRequest:
+    """Return a transaction of `parts` times 64 ranges. The default is about the most that two levels may have."""
+    inner = (TxnRequest(success=tuple(request(64 * outer + each) for each in range(64))) for outer in range(parts))
+    return TxnRequest(success=(*writes, *inner))
+
+
+async def etcd_write(setting: Setting) -> Request:
+    store = await filled_store(setting, 1, len(VALUE))
+    return lambda: store.txn(ranges(lambda _: RangeRequest(b"00000"), PutRequest(b"other")))
+
+
+async def etcd_read(setting: Setting) -> Request:
+    store = await filled_store(setting, 12_000, 1000)
+    return lambda: store.txn(ranges(lambda _: RangeRequest(EVERYTHING, EVERYTHING)))
+
+
+async def etcd_distinct(setting: Setting) -> Request:
+    store = await filled_store(setting, 12_000, 1000)
+    request = ranges(lambda number: RangeRequest(b"%05d" % number, EVERYTHING), PutRequest(b"other"), parts=4)
+    return lambda: store.txn(request)
+
+
+async def etcd_delete(setting: Setting) -> Request:
+    store = await filled_store(setting, 100, len(VALUE))
+    return lambda: store.delete_range(DeleteRangeRequest(EVERYTHING, EVERYTHING, prev_kv=True))
+
+
+async def etcd_range(setting: Setting) -> Request:
+    await filled_store(setting, 100, len(VALUE))
+    every_key = b64encode(EVERYTHING).decode()
+
+    def post() -> None:
+        connection = HTTPConnection(LOOPBACK, setting.cluster.etcd_port, timeout=TIMEOUT_S)
+        try:
+            connection.request("POST", "/v3/kv/range", json.dumps({"key": every_key, "range_end": every_key}))
+            response = connection.getresponse()
+            if response.status != 200 or len(response.read()) < 100 * len(VALUE):
+                raise ConnectionError(f"status {response.status}")
+        finally:
+            connection.close()
+
+    return lambda: asyncio.to_thread(post)
+
+
+async def large_map(client: CopycatClient) -> DistributedMap[str, bytes]:
+    """Return a map with one large value. The client has seen only small results, so it sends its largest batches."""
+    values = await client.create("map", DistributedMap[str, bytes])
+    await values.put_if_absent("large", VALUE)
+    for _ in range(12):
+        await asyncio.gather(*[values.put_if_absent("small", b"") for _ in range(1024)])
+    return values
+
+
+async def all_of(calls: list[Any]) -> None:
+    """Wait for all calls, and raise the first error."""
+    for each in await asyncio.gather(*calls, return_exceptions=True):
+        if isinstance(each, BaseException):
+            raise each
+
+
+async def command_batch(setting: Setting) -> Request:
+    values = await large_map(setting.client)
+    return lambda: all_of([values.put_if_absent("large", b"") for _ in range(1024)])
+
+
+async def query_batch(setting: Setting) -> Request:
+    values = await large_map(setting.client)
+    return lambda: all_of([values.entry("large") for _ in range(200)])
+
+
+async def many_sessions(setting: Setting) -> Request:
+    maps = [await large_map(setting.client)]
+    for _ in range(39):
+        client = await setting.stack.enter_async_context(CopycatClient(setting.leader, timeout=TIMEOUT_S))
+        maps.append(await client.create("map", DistributedMap[str, bytes]))
+    return lambda: all_of([each.put_if_absent("large", b"") for each in maps for _ in range(30)])
+
+
+async def get_many(setting: Setting) -> Request:
+    cache = await setting.client.create("cache", DistributedCache[int, bytes])
+    for key in range(60):
+        await cache.put(key, VALUE)
+    return lambda: cache.get_many(range(60))
+
+
+async def own_machine(setting: Setting) -> Request:
+    repeater = await setting.client.create("repeater", Repeater)
+    return lambda: repeater.repeat(10_000)
+
+
+async def listeners(setting: Setting) -> Request:
+    heard = asyncio.Semaphore(0)
+    topics = [await setting.client.create("topic", DistributedTopic[bytes]) for _ in range(1000)]
+    await asyncio.gather(*[topic.on_message(lambda _message: heard.release()) for topic in topics])
+
+    async def publish() -> None:
+        await topics[0].publish(VALUE)
+        for _ in topics:
+            await heard.acquire()
+
+    return publish
+
+
+CASES: dict[str, tuple[str, Callable[[Setting], Awaitable[Request]]]] = {
+    "one `get`, for comparison": ("1 MB", idle),
+    "etcd: a put and 4,032 ranges over one key": ("4 GB", etcd_write),
+    "etcd: read-only, 4,032 ranges over 12,000 keys": ("48 GB", etcd_read),
+    "etcd: a put and 256 different ranges over 12,000 keys": ("3 GB", etcd_distinct),
+    "etcd: delete 100 MB with `prev_kv`": ("100 MB", etcd_delete),
+    "etcd: `kv/range` over 100 MB as JSON": ("100 MB", etcd_range),
+    "1,024 `put_if_absent` in one batch": ("1 GB", command_batch),
+    "200 `entry` at once": ("200 MB", query_batch),
+    "40 sessions with 30 `put_if_absent` each": ("1.2 GB", many_sessions),
+    "`get_many` of a full cache": ("60 MB", get_many),
+    "your method returns one value 10,000 times": ("10 GB", own_machine),
+    "one message for 1,000 handles of a session": ("1 GB", listeners),
+}
+"""For each case, the size that it asks for, and a function that stores its data and returns the request."""
+
+
+async def measure(prepare: Callable[[Setting], Awaitable[Request]]) -> tuple[str, str, float]:
+    """Run a case in a new cluster. Returns the answer, the peak memory and the seconds to the answer."""
+    with TemporaryDirectory(prefix="copycat-benchmark-") as directory:
+        cluster = CappedCluster(Path(directory))
+        try:
+            cluster.start()
+            cluster.cap()
+            leader = cluster.members[(await cluster.wait_for_leader())["leader"]].address
+            async with AsyncExitStack() as stack:
+                client = await stack.enter_async_context(CopycatClient(leader, timeout=TIMEOUT_S))
+                request = await prepare(Setting(cluster, client, leader, stack))
+                began = time.perf_counter()
+                try:
+                    async with asyncio.timeout(TIMEOUT_S):
+                        await request()
+                    answer = "complete"
+                except (CopycatError, OSError) as error:
+                    answer = f"`{getattr(error, 'kind', type(error).__name__)}`"
+                seconds = time.perf_counter() - began
+                await asyncio.sleep(1)  # followers apply a command after the leader has answered
+                peak = cluster.peak_bytes()
+            return answer, "a member ended" if peak is None else f"{peak // MIB} MiB", seconds
+        finally:
+            cluster.kill()
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("word", nargs="?", default="")
+    word = parser.parse_args().word
+    cases = {name: case for name, case in CASES.items() if word in name}
+    if not cases:
+        parser.error(f"no case has {word!r} in its name")
+    logging.disable(logging.WARNING)
+    print("| Request | Asks for | Answer | Peak memory | Time |\n|---|---|---|---|---|")
+    for name, (size, prepare) in cases.items():
+        answer, peak, seconds = asyncio.run(measure(prepare))
+        print(f"| {name} | {size} | {answer} | {peak} | {seconds:.2f} s |", flush=True)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
