@@ -34,7 +34,7 @@ from copycat.testing.processes import LOOPBACK, LocalCluster, free_ports
 MIB = 1 << 20
 MEMORY_CAP = 1 << 30
 VALUE = bytes(1_000_000)
-TIMEOUT_S = 60
+TIMEOUT_S = 120
 ETCD_PATH = "etcd"
 
 Request = Callable[[], Awaitable[object]]

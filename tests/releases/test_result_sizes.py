@@ -3,12 +3,15 @@
 0.9.0 encodes every result before it looks at the size, so it is the reference for the sizes that are now calculated.
 """
 
+import sys
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from copycat.collections import map_machine
+from copycat.errors import Outcome, TooLargeError
 from copycat.etcd import machine as etcd
 from copycat.etcd.messages import (
     EVERYTHING,
@@ -19,13 +22,16 @@ from copycat.etcd.messages import (
     SortTarget,
     TxnRequest,
 )
+from copycat.etcd.store import EtcdStore
 from copycat.raft.machine.results import RESULT_BYTES_MAX
 from copycat.raft.protocol.entries import RESULTS_BYTES_MAX, RESULTS_TOGETHER_MAX
 from copycat.raft.protocol.levels import Level
 from copycat.raft.protocol.operations import RESULT_TOO_LARGE
 from copycat.raft.protocol.wire import decode_results, encode_operations
 from copycat.resource.operations import CATALOG, TOGETHER
+from tests.process.support import client_at, started
 from tests.releases.released import HERE, released
+from tests.releases.support import MixedCluster
 from tests.resource.large_results import ASK, LISTEN, MIB, PUBLISH, RAISE, SHAPES, Member
 
 pytestmark = pytest.mark.timeout(180)
@@ -195,6 +201,35 @@ def test_large_events_leave_the_same_state_and_snapshot(level: int, may_miss: bo
         new, old = (_snapshot(member) for member in (pair.new, pair.old))
         is_same = new == old
         assert is_same
+
+
+@pytest.mark.process
+@pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.skipif(sys.platform != "linux", reason="reads the peak memory of a process from /proc")
+async def test_a_directory_of_0_9_with_an_oversized_result_starts_with_little_memory(tmp_path: Path) -> None:
+    old = released("8ba5934e")
+    ranges = TxnRequest(success=(RangeRequest(b"large"),) * 50)
+    async with started(MixedCluster(tmp_path, [old, HERE, HERE])) as cluster:
+        async with client_at(cluster, "b") as client:
+            store = await client.create("etcd", EtcdStore)
+            await store.put(PutRequest(b"large", bytes(1_000_000)))
+            with pytest.raises(TooLargeError) as raised:
+                await store.txn(TxnRequest(success=(PutRequest(b"done"), *[ranges] * 4)))
+            assert raised.value.outcome is Outcome.APPLIED
+            await cluster.equal()
+
+        cluster.kill()
+        cluster.releases["a"] = HERE
+        cluster.start()
+        await cluster.wait_for_leader()
+        async with client_at(cluster, "a") as client:
+            store = await client.create("etcd", EtcdStore)
+            assert (await store.range(RangeRequest(b"done"))).count == 1
+        await cluster.equal()
+        for name in cluster.members:
+            status = Path(f"/proc/{cluster.process_id(name)}/status").read_text()
+            assert int(status.split("VmHWM:")[1].split()[0]) * 1024 < 150 * MIB
 
 
 def _snapshot(member: Member) -> list[bytes]:
