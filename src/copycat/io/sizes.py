@@ -184,7 +184,7 @@ class ValueSize:
         # Without `trusting`, the encoding passes every member of a container to this method.
         plain = ValueEncoding._plain(self._encoding, value, depth, False)
         if plain.__class__ is msgspec.msgpack.Ext:
-            self.size += len(plain.data)
+            self.size += len(memoryview(plain.data))
             self.size += _extension_header_bytes(self.size - before)
         else:
             self.size += len(encode_plain(plain))
