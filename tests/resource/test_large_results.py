@@ -10,18 +10,21 @@ import pytest
 from copycat.collections import map_machine
 from copycat.etcd import machine as etcd
 from copycat.etcd.messages import EVERYTHING, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
-from copycat.raft.machine.snapshot import capture
+from copycat.raft.machine.snapshot import capture, restore
 from copycat.raft.protocol.operations import RESULT_TOO_LARGE
 from copycat.raft.protocol.wire import (
+    decode_chunks,
     decode_events,
     decode_results,
     encode_chunks,
     encode_events,
     encode_operations,
 )
+from copycat.raft.server.machines import new_executor
+from copycat.resource.manager import ResourceManager
 from copycat.resource.operations import CATALOG, TOGETHER
 from tests.releases.released import HERE
-from tests.resource.large_results import ASK, LISTEN, MIB, PUBLISH, RAISE, Member
+from tests.resource.large_results import ASK, LISTEN, MIB, PUBLISH, RAISE, Member, amplifier
 
 COUNT = 200
 """Each request here asks for about so many MiB."""
@@ -169,10 +172,24 @@ def test_equal_results_that_wait_for_acknowledgement_share_their_memory(is_one_b
     assert all(decode_results(run.data) == [bytes(MIB)] for run in runs)
 
 
+def test_equal_results_and_events_share_their_memory_after_a_snapshot(member: Member) -> None:
+    put = member.put(b"large", b"", map_machine.PUT_IF_ABSENT)
+    member.apply(*[member.batch(put, acknowledges=False) for _ in range(COUNT)])
+    member.apply(*[member.batch([member.amplifier, 1, LISTEN], session=member.register()) for _ in range(COUNT)])
+    member.apply(member.batch([member.amplifier, 0, PUBLISH, False, MIB, 1], acknowledges=False))
+    classes = [map_machine.MapMachine, etcd.EtcdMachine, amplifier(HERE)]
+    restored = new_executor(lambda *given: ResourceManager(*given, classes), member.executor.machines.codec)
+    with little_memory():
+        restore(restored, decode_chunks(encode_chunks(capture(member.executor))))
+
+    assert [each.runs for each in restored.sessions] == [each.runs for each in member.executor.sessions]
+
+
 def test_an_event_for_many_handles_is_kept_once(member: Member) -> None:
     member.run(*[[member.amplifier, instance, LISTEN] for instance in range(COUNT)])
     with little_memory():
         member.run([member.amplifier, 0, PUBLISH, False, MIB, 1])
+        member.hashes()
         snapshot_bytes = sum(map(len, encode_chunks(capture(member.executor))))
 
     assert snapshot_bytes > COUNT * MIB

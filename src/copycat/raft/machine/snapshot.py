@@ -332,6 +332,7 @@ def restore(executor: LogExecutor, records: Iterable[list[Any]]) -> None:
             while host.is_behind:
                 host.upgrade(again=True)
     executor.applied_index = context.index = index
+    left = _sharing_equal_bytes(left)
     for _ in range(sessions):
         executor.sessions.add(_restored_session(left))
     for _ in range(waiting):
@@ -343,6 +344,17 @@ def restore(executor: LogExecutor, records: Iterable[list[Any]]) -> None:
         _restore_machine(executor, left)
     if next(left, None) is not None:
         raise InvariantError("the snapshot continues after its end: a newer version wrote it")
+
+
+def _sharing_equal_bytes(records: Iterator[list[Any]]) -> Iterator[list[Any]]:
+    """Keep one copy of equal results and events, as the executor that took the snapshot did."""
+    copies: dict[bytes, bytes] = {}
+    for record in records:
+        if record[:1] == [Kind.RUN] and record[-1].__class__ is bytes:
+            record[-1] = copies.setdefault(record[-1], record[-1])
+        elif record[:1] == [Kind.EVENTS] and record[-1].__class__ is list:
+            record[-1] = [copies.setdefault(each, each) if each.__class__ is bytes else each for each in record[-1]]
+        yield record
 
 
 def _restored_session(left: Iterator[list[Any]]) -> ServerSession:

@@ -399,6 +399,8 @@ class ClientFrames:
 
     def send(self, link: Connection, frame: bytes) -> None:
         """Send it when there is room, after all that was sent here before."""
+        if link.is_closed:  # perhaps by an earlier frame of this turn, and any number may follow
+            return
         waiting = self._waiting.get(link)
         if waiting is None:
             if link.buffered_bytes <= UNSENT_BYTES_MAX:
