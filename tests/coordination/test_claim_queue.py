@@ -107,9 +107,12 @@ def test_who_holds_and_who_waits_is_told_with_for_how_long(line: StateMachineHar
     assert line.query(LINE, 1)[2] == [[second.id, 0, 1_000, line.query(TOKEN)]]
 
 
-def test_a_member_that_began_with_a_snapshot_does_not_know_how_long_a_claim_is_old(line: StateMachineHarness) -> None:
+@pytest.mark.parametrize(("version", "age_ms"), [(1, UNKNOWN_AGE), (2, 3_000)])
+def test_a_snapshot_holds_the_ages_of_claims_since_version_2(version: int, age_ms: int) -> None:
+    line = StateMachineHarness(LockMachine, version=version)
     line.apply(CLAIM, 1, -1)
     line.apply(CLAIM, 2, -1)
+    line.advance(3)
     parts = list(line.machine.snapshot())
     line.machine._line.clear()
     line.machine._standing.clear()
@@ -117,4 +120,15 @@ def test_a_member_that_began_with_a_snapshot_does_not_know_how_long_a_claim_is_o
     line.apply(CLAIM, 3, -1)
 
     _, _, holders, waiting = line.query(LINE, 100)
-    assert [age_ms for _, _, age_ms, _ in (*holders, *waiting)] == [UNKNOWN_AGE, UNKNOWN_AGE, 0]
+    assert [age for _, _, age, _ in (*holders, *waiting)] == [age_ms, age_ms, 0]
+
+
+def test_the_upgrade_to_version_2_forgets_the_ages_that_not_every_member_knows() -> None:
+    line = StateMachineHarness(LockMachine, version=1)
+    line.apply(CLAIM, 1, -1)
+    line.upgrade()
+    line.apply(CLAIM, 2, -1)
+
+    _, _, holders, waiting = line.query(LINE, 100)
+    assert [age for _, _, age, _ in (*holders, *waiting)] == [UNKNOWN_AGE, 0]
+    line.check_replay()

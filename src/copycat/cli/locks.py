@@ -34,7 +34,7 @@ Lists every lock, election, read-write lock and semaphore: who holds it, for how
 waits.
 
 JSON: path, type, holding and waiting (how many), holders and line with the first 100 of each: session, name, token, and
-age_ms, which is null if it began before its member was last started.
+age_ms, which is null if it is unknown; that happens only to claims made before the levels of 0.10 were in force.
 
 {STATUSES}"""
 

@@ -194,22 +194,26 @@ class PoolMachine(LineMachine[PoolClaim]):
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
     def snapshot(self) -> Iterator[Any]:
-        """The newest token, who holds, and the line."""
+        """The newest token, who holds, the line, and the ages of the claims."""
         return chain(
             section("token", [[self._token]]),
             section("held", iter_parts([_row(claim) for claim in self._held.values()])),
             section("line", iter_parts([_row(claim) for claim in self._line.values()])),
+            self._snapshot_ages(),
         )
 
     def restore(self, parts: Iterable[Any]) -> None:
+        ages = []
         for name, part in parts:
             if name == "token":
                 (self._token,) = part
             elif name in ("held", "line"):
                 self._restore_claims(part)
+            elif name == "ages":
+                ages.append(part)
             else:
                 self.restore_section(name, part)
-        self._since.clear()
+        self._restore_ages(ages)
 
     def restore_section(self, name: str, part: list[Any]) -> None:
         """Take a part of what a subclass has in its snapshots."""

@@ -9,8 +9,8 @@ Source: protocol §4.3, §6.
 
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Mapping
-from itertools import islice
-from typing import Any, Final, Generic, TypeVar
+from itertools import chain, islice
+from typing import Any, ClassVar, Final, Generic, TypeVar
 
 from copycat.resource import (
     NO_RIGHT,
@@ -22,6 +22,9 @@ from copycat.resource import (
     Session,
     StateMachine,
     found_sessions,
+    iter_parts,
+    rows,
+    section,
 )
 
 CLAIM: Final = 1  # request, milliseconds to wait (0: not at all, -1: forever) -> the token, WAITING or REFUSED
@@ -72,7 +75,7 @@ class _Standing(dict[int, dict[Key, None]], Derived):
 class _Since(dict[Key, int], Derived):
     """By claim: the log time at which it began to wait, or to hold.
 
-    It is for people, and no snapshot has it: of those from a snapshot it is not known.
+    Only the query LINE reads it. Members may differ in it until `LineMachine._ages_version` puts it in snapshots.
     """
 
 
@@ -80,11 +83,25 @@ class LineMachine(StateMachine, Generic[C]):
     """Claims in a line, in the order of asking, and how they leave it. Subclass for what they are granted."""
 
     _executor: Executor
+    _ages_version: ClassVar[int] = 2  # the first version whose snapshots hold the ages of claims
 
     def __init__(self) -> None:
         self._line: OrderedDict[Key, C] = OrderedDict()  # holders are not in it; a dict finds its first slowly
         self._standing = _Standing()
         self._since = _Since()
+
+    def upgrade(self, version: int) -> None:
+        if version == self._ages_version:
+            self._since.clear()  # a member that was restored from a snapshot lacks some, so all members forget them
+
+    def _snapshot_ages(self) -> Iterator[tuple[str, list[Any]]]:
+        """Return the parts of a snapshot that say since when each claim waits or holds."""
+        known = self._since if self._executor.version >= self._ages_version else {}
+        return section("ages", iter_parts((*key, since) for key, since in self._executor.copy(known)))
+
+    def _restore_ages(self, parts: list[list[Any]]) -> None:
+        """Replace the times that restoring the claims has recorded with those from `_snapshot_ages`."""
+        self._since = _Since((row[:3], row[3]) for part in parts for row in rows(part, 4))
 
     def _holders(self) -> Mapping[int, C]:
         """The claims that are held, by token, in that order."""
@@ -93,7 +110,8 @@ class LineMachine(StateMachine, Generic[C]):
     def _show(self, _commit: Commit, limit: int) -> list[Any]:
         """Show how many hold, how many wait, then at most `limit` of each: [session, instance, for how many ms, token].
 
-        The token of who waits is 0. UNKNOWN_AGE stands for claims that are older than this member's last start.
+        The token of who waits is 0. The age is UNKNOWN_AGE for a claim from before `_ages_version`: on every member
+        once that version is in force, and until then on a member that has restored the claim from a snapshot.
         """
         now, since, limit = self._executor.time, self._since, min(limit, LINE_MAX)
 
@@ -187,19 +205,19 @@ class ClaimMachine(LineMachine[Claim]):
         self._holder = None
 
     def snapshot(self) -> Iterator[Any]:
-        """The newest token, the holder or None, and the line."""
+        """The newest token, the holder or None, the line, and the ages of the claims."""
         holder = self._holder
         line = [[*key, 0 if claim.timer is None else claim.timer.id] for key, claim in self._line.items()]
-        return iter([self._token, None if holder is None else holder.key, *line])
+        return chain([self._token, None if holder is None else holder.key], line, self._snapshot_ages())
 
     def restore(self, parts: Iterable[Any]) -> None:
-        self._token, holder, *line = parts
+        self._token, holder, *rest = parts
         self._holder = None if holder is None else Claim(self._claimant(holder[0]), *holder[1:])
-        for session_id, instance, request, timer_id in line:
+        for session_id, instance, request, timer_id in (part for part in rest if part[0] != "ages"):
             claim = Claim(self._claimant(session_id), instance, request)
             claim.timer = self._executor.timer(timer_id)
             self._join_line(claim)
-        self._since.clear()
+        self._restore_ages([part[1] for part in rest if part[0] == "ages"])
 
     def _claim(self, commit: Commit, request: int, wait_ms: int) -> int:
         if type(request) is not int or type(wait_ms) is not int:

@@ -1,4 +1,4 @@
-"""Indexes of the items of a queue that may be taken. They are rebuilt from the items, and no snapshot holds them."""
+"""Indexes of the items of a queue. They are rebuilt from the items, and no snapshot holds them."""
 
 from collections.abc import Iterator
 from heapq import heapify, heappop, heappush, merge
@@ -11,6 +11,14 @@ SPARE: Final = 64
 """A heap may hold this many stale entries, besides one for each valid entry, before it is rebuilt."""
 
 T = TypeVar("T", int, tuple[int, int])
+
+
+class ReadyItems(list[int], Derived):
+    """A heap of the ids of the items that may be taken; since version 5 of the queue, only those that do not expire."""
+
+
+class DeadIds(list[int], Derived):
+    """The ids of the items that are set aside, in order."""
 
 
 class ExpiringItems(Derived):

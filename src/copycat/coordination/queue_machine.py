@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from copycat.coordination.claim_pool import PoolClaim, PoolMachine
 from copycat.coordination.claim_queue import DELETED, UNKNOWN_AGE
-from copycat.coordination.queue_index import ExpiringItems, in_order
+from copycat.coordination.queue_index import DeadIds, ExpiringItems, ReadyItems, in_order
 from copycat.resource import (
     NO_RIGHT,
     Audience,
@@ -93,25 +93,18 @@ class QueueItem(Struct, gc=False):
     since: int = UNKNOWN_AGE
 
 
-class _Ready(list[int], Derived):
-    """A heap of the ids of items that may be taken; since version 5, only of those that do not expire."""
-
-
-class _DeadIds(list[int], Derived):
-    """The ids of the dead, in order."""
-
-
 class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
     """The queue on a server. Since version 2 a worker may put an item back for later, and say why. Since version 3
     items may have an id and a time to live. Since version 4 that ends no item which was taken in time; several items
     can be done at once; programs can look at the items, and listen. Since version 5 a claim finds the next item
-    behind any number of expired ones.
+    behind any number of expired ones, and snapshots hold the ages of claims.
 
     The terms of a claim are a lease in milliseconds, 0 for none, and how many attempts an item has; once it holds one,
     the id of that stands after them.
     """
 
     frees = True
+    _ages_version = 5
 
     def __init__(self) -> None:
         super().__init__()
@@ -121,9 +114,9 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         self._marks = ItemMarks(self._expire, self._forget_id)
         self._newest = 0  # id of the last one that was put
         self._audience = Audience(may_miss=True)
-        self._ready = _Ready()
+        self._ready = ReadyItems()
         self._expiring = ExpiringItems()
-        self._dead_ids = _DeadIds()
+        self._dead_ids = DeadIds()
 
     def __len__(self) -> int:
         return len(self._items) + len(self._dead)
@@ -155,6 +148,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         executor.register_query(UNFINISHED, self._unfinished, since=4)
 
     def upgrade(self, version: int) -> None:
+        super().upgrade(version)
         if version == 5 and self._marks:
             # Members may differ in which expired items they have skipped, so the indexes are rebuilt from the items.
             self._rebuild_indexes()
@@ -199,6 +193,9 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
             section("audience", self._audience.snapshot()),
         )
 
+    def _is_snapshot_exact(self) -> bool:
+        return self._executor.version >= 5 or not self._executor.overdue(self._expire)  # see `_has_enough`
+
     def restore(self, parts: Iterable[Any]) -> None:
         super().restore(parts)
         self._rebuild_indexes()
@@ -207,7 +204,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
     def _rebuild_indexes(self) -> None:
         held = {claim.terms[2] for claim in self._held.values()}
         ready = sorted([id_ for id_, item in self._items.items() if not item.due and id_ not in held])
-        self._ready = _Ready(() if self._marks else ready)
+        self._ready = ReadyItems(() if self._marks else ready)
         if self._marks:
             for id_ in ready:
                 self._make_ready(id_, self._marks.until(id_))
@@ -438,7 +435,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         self._executor.cancel_all(self._expire)
         self._marks.keep(self._executor, held | self._dead.keys())
         self._executor.let_go(self._ready)
-        self._ready = _Ready()
+        self._ready = ReadyItems()
         self._expiring.clear(self._executor)
         self._tell_if_empty()
         return size

@@ -1,7 +1,7 @@
 """Kinds of resources that one session or several hold while others wait, as `ResourceKind` asks for them."""
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Final
 
 from copycat.coordination import (
     DistributedLeaderElection,
@@ -13,6 +13,8 @@ from copycat.coordination import (
 from copycat.coordination.claim_queue import LINE, LINE_MAX, UNKNOWN_AGE
 from copycat.kinds.kind import OF_MAPS, PageReader, ResourceKind, Show, tables
 
+_AGES: Final = {"ages": ("session", "instance", "request", "since")}
+
 
 def claim_tables(
     parts: list[Any],
@@ -22,7 +24,7 @@ def claim_tables(
 ) -> dict[str, Any]:
     """Show who holds and who waits, each with the terms of its claim, and other sections. shows: as of `tables`."""
     claim = ("session", "instance", "request", "timer", "token", "terms")
-    shown = tables(parts, {"token": ("token",), "held": claim, "line": claim, **sections}, shows)
+    shown = tables(parts, {"token": ("token",), "held": claim, "line": claim, **_AGES, **sections}, shows)
     for each in (*shown["held"], *shown["line"]):
         each.update(zip(terms, each.pop("terms"), strict=False))  # some are known of those who hold alone
     return {**shown, "token": shown["token"][0]["token"]}
@@ -64,10 +66,12 @@ class _LineKind(_ClaimedKind):
     """The kind of what one session holds at a time."""
 
     def state(self, parts: list[Any]) -> Any:
-        token, holder, *line = parts
+        token, holder, *rest = parts
+        line = [part for part in rest if part[0] != "ages"]
+        ages = tables([part for part in rest if part[0] == "ages"], _AGES)
         claims = [dict(zip(("session", "instance", "request", "timer"), claim, strict=True)) for claim in line]
         held_by = None if holder is None else dict(zip(("session", "instance", "request"), holder, strict=True))
-        return {"token": token, "holder": held_by, "line": claims}
+        return {"token": token, "holder": held_by, "line": claims, **ages}
 
 
 class _PermitKind(_ClaimedKind):

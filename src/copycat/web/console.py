@@ -321,7 +321,7 @@ def _is_long(_holding: int, _waiting: int, holders: list[list[int]], line: list[
 
 
 def _age(claims: list[list[int]]) -> float:
-    """Return the age of the first, in ms. What is older than the member's last start counts as the oldest."""
+    """Return the age of the first, in ms. A claim of unknown age counts as the oldest."""
     age_ms = claims[0][2]
     return float("inf") if age_ms == UNKNOWN_AGE else age_ms
 

@@ -106,6 +106,17 @@ def sections(executor: LogExecutor) -> Steps[Iterator[SectionView]]:
     return (yield from _sections(executor, view))
 
 
+def is_exact(executor: LogExecutor) -> bool:
+    """Whether a member that restores a snapshot taken now will compute the same as this one.
+
+    That is always so at the newest levels. Before version 5 of the queue it is not while expired items wait for their
+    timers, which fire with the next blocks.
+    """
+    context, hosts = executor.context, executor.machines.hosts
+    late = context.timers.targets_due(context.time) & hosts.keys()
+    return all(hosts[target].machine._is_snapshot_exact() for target in late)
+
+
 def compares_without_defaults(executor: LogExecutor) -> bool:
     """Whether `sections` lack the fields that have their default: once every member can do so."""
     return RECORDS in executor.machines.allowed

@@ -283,7 +283,9 @@ class Derived:
     """The base of what a state machine keeps only to be quick: an order, an index. Subclass it for what holds that.
 
     It must follow from the rest of the state. Queries may change it, replicas may differ in it, and no snapshot
-    holds it.
+    holds it. So it must not influence any result, event or timer: a machine that rebuilds it at any moment must behave
+    like one that never does. In particular, never count a limit on work in it, such as "skip at most 1,000 stale
+    entries", because a rebuilt index has other stale entries.
     """
 
 
@@ -475,6 +477,13 @@ class StateMachine:
         Session among them, is a SnapshotError: keep `session.id`.
         """
         return self._attributes.snapshot(self)
+
+    def _is_snapshot_exact(self) -> bool:
+        """Whether a machine that is restored from a snapshot taken now behaves like this one.
+
+        Only an old version of a shipped machine may say no, and only while some of its timers are overdue.
+        """
+        return True
 
     def restore(self, parts: Iterable[Any]) -> None:
         """Become the state that `snapshot` handed over: once, on a machine that has just been configured.
