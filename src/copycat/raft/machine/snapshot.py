@@ -48,7 +48,7 @@ class Kind(enum.IntEnum):
     SESSION = 2
     RUN = 3  # first sequence, count, last index, event index, results
     EVENTS = 4  # index, index of the batch before, the events
-    TIMER = 5  # sequence, target, method, due, interval, arguments
+    TIMER = 5  # sequence, target, method, due, interval, arguments; a time beyond 64 bits is an encoded value
     MACHINE = 6  # target, type name, type version; then its parts
     PART = 7  # of the machine's state, encoded
     END = 8  # of the machine's parts
@@ -273,12 +273,17 @@ def _timer_records(
 ) -> Iterator[list[Any]]:
     for timer in timers:
         sequence, target = timer.sequence, timer.target
-        due = dues.get(sequence, timer.due)
+        due = _written_time(dues.get(sequence, timer.due), codec)
         try:
             arguments = codec.encode_state(list(timer.arguments))
         except Exception as error:
             raise _named(error, f"a timer of {hosts[target].where}", "put into a snapshot") from error
-        yield [Kind.TIMER, sequence, target, timer.method, due, timer.interval_ms, arguments]
+        yield [Kind.TIMER, sequence, target, timer.method, due, _written_time(timer.interval_ms, codec), arguments]
+
+
+def _written_time(time: int, codec: ValueCodec) -> int | bytes:
+    """Encode a time that is too large for MessagePack. A command may ask for any delay, and snapshots must hold it."""
+    return codec.encode_state(time) if isinstance(time, int) and time >> 64 else time
 
 
 def _machine_view(host: MachineHost, looking: Steps[Iterator[Part]]) -> Steps[Iterator[list[Any]]]:
@@ -337,10 +342,11 @@ def restore(executor: LogExecutor, records: Iterable[list[Any]]) -> None:
     executor.applied_index = context.index = index
     for _ in range(sessions):
         executor.sessions.add(_restored_session(left))
+    decode = executor.machines.codec.decode_state
     for _ in range(waiting):
-        sequence, target, method, due, interval_ms, arguments = _take(left, Kind.TIMER)
-        arguments = tuple(executor.machines.codec.decode_state(arguments))
-        timers.put(sequence, target, method, arguments, due, interval_ms)
+        sequence, target, method, *times, arguments = _take(left, Kind.TIMER)
+        due, interval_ms = [decode(each) if each.__class__ is bytes else each for each in times]
+        timers.put(sequence, target, method, tuple(decode(arguments)), due, interval_ms)
     timers.sequence = newest
     for _ in range(machines):
         _restore_machine(executor, left)
