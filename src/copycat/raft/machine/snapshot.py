@@ -281,7 +281,7 @@ def _timer_records(
         yield [Kind.TIMER, sequence, target, timer.method, due, _written_time(timer.interval_ms, codec), arguments]
 
 
-def _written_time(time: int, codec: ValueCodec) -> int | bytes:
+def _written_time(time: float, codec: ValueCodec) -> float | bytes:
     """Encode a time that is too large for MessagePack. A command may ask for any delay, and snapshots must hold it."""
     return codec.encode_state(time) if isinstance(time, int) and time >> 64 else time
 
