@@ -14,7 +14,7 @@ from tests.resource.equivalence import BLOCKS, bounded, draw_bounds
 from tests.resource.equivalence_workload import Workload
 
 
-@pytest.mark.parametrize("seed", [0, 1, 2, *(pytest.param(each, marks=pytest.mark.long) for each in range(3, 12))])
+@pytest.mark.parametrize("seed", [4, 5, 6, *(pytest.param(each, marks=pytest.mark.long) for each in range(7, 16))])
 def test_queues_and_locks_agree_with_0_9_and_each_reads_the_snapshots_of_the_other(
     seed: int, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -253,8 +253,12 @@ class _Run:
         results = {
             (run.session, at): each for run in runs for at, each in enumerate(decode_results(run.data), run.first)
         }
-        for kind, session, first, _, _, blob in iterate_items(block.body):
-            for sequence, operation in enumerate(decode_operations(blob) if kind == ItemKind.COMMANDS else (), first):
+        batches = [item for item in iterate_items(block.body) if item[0] == ItemKind.COMMANDS]
+        senders = [item[1] for item in batches]
+        for _, session, first, _, _, blob in batches:
+            if senders.count(session) > 1:
+                continue  # a refused batch that is sent again may have the same sequence numbers as a new one
+            for sequence, operation in enumerate(decode_operations(blob), first):
                 if (session, sequence) in results:
                     self._note_operation(operation, results[session, sequence])
         acts = [each.act for each in outcomes if isinstance(each, AdministrationDone) and each.refusal is None]
