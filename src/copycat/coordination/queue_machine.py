@@ -330,8 +330,8 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         """Let claims find an item that expires at log time `until`, or never if that is 0."""
         if until and self._executor.version >= 5:
             self._expiring.add(id_, until)
-        else:
-            heappush(self._ready, id_)
+            return
+        heappush(self._ready, id_)
 
     def _ripen(self, id_: int) -> None:
         """The time of an item that was put with a delay has come."""

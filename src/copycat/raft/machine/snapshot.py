@@ -346,7 +346,8 @@ def restore(executor: LogExecutor, records: Iterable[list[Any]]) -> None:
     for _ in range(waiting):
         sequence, target, method, *times, arguments = _take(left, Kind.TIMER)
         due, interval_ms = [decode(each) if each.__class__ is bytes else each for each in times]
-        timers.put(sequence, target, method, tuple(decode(arguments)), due, interval_ms)
+        arguments = tuple(decode(arguments))
+        timers.put(sequence, target, method, arguments, due, interval_ms)
     timers.sequence = newest
     for _ in range(machines):
         _restore_machine(executor, left)
