@@ -6,8 +6,8 @@ INCREMENTAL = (
     Canary(
         name="A snapshot that falls due is queued behind another scan",
         module="copycat.raft.server.driver",
-        before="if not self._looks and self.snapshots.taker.is_due(now, self.executor.applied_index):",
-        after="if self.snapshots.taker.is_due(now, self.executor.applied_index):",
+        before="is_due = not self._looks and self.snapshots.taker.is_due(now, self.executor.applied_index)",
+        after="is_due = self.snapshots.taker.is_due(now, self.executor.applied_index)",
         danger="a snapshot or a backup during a state check or a quota count halts the member",
         judges=("one snapshot is written at a time",),
     ),

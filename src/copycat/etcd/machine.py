@@ -200,7 +200,7 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
                         raise ValueError(f"lease {id_} never ends")
                     self._leases[id_] = Lease(ttl, due, timer)
             elif name == "addresses":
-                self._urls = {member: tuple(urls) for member, urls in rows(part, 2)}
+                self._urls.update((member, tuple(urls)) for member, urls in rows(part, 2))
             elif name == "audience":
                 self._audience.restore(self._executor, part)
             else:

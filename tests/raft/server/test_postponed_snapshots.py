@@ -1,0 +1,46 @@
+"""A snapshot waits while a queue before version 5 removes expired items, because it would not restore exactly."""
+
+import asyncio
+
+import pytest
+
+from copycat.coordination import DistributedQueue
+from copycat.coordination.queue_machine import QueueMachine
+from copycat.raft.machine import timers
+from copycat.raft.machine.executor import CommittedBlock, LogExecutor, Outcome
+from copycat.raft.server import snapshots
+from copycat.testing.simulator.cluster import SimulatedCluster, simulate
+
+
+@pytest.mark.parametrize(("version", "postpone_ms", "waits"), [(4, 30_000, True), (4, 0, False), (5, 30_000, False)])
+def test_a_snapshot_waits_for_expired_items_of_an_old_queue_for_a_limited_time(
+    version: int, postpone_ms: int, waits: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(QueueMachine, "latest_version", version)
+    monkeypatch.setattr(timers, "TIMERS_A_BLOCK", 1)
+    monkeypatch.setattr(snapshots, "POSTPONE_MS", postpone_ms)
+    apply = LogExecutor.apply
+
+    async def is_taken_after_expiry(cluster: SimulatedCluster) -> bool:
+        jobs = await (await cluster.client()).create("jobs", DistributedQueue[int])
+        await asyncio.gather(*(jobs.put(number, ttl=1) for number in range(30)))
+        server = cluster.nodes["a"].server
+        assert server is not None
+        assert server.driver is not None
+        taker = server.driver.snapshots.taker
+        late: list[int] = []  # indices at which expired items were left
+        asked: list[asyncio.Future[int]] = []
+
+        def apply_and_ask(executor: LogExecutor, block: CommittedBlock) -> list[Outcome]:
+            outcomes = apply(executor, block)
+            if executor.is_late:
+                late.append(executor.applied_index)
+                if not asked:
+                    asked.append(taker.ask())
+            return outcomes
+
+        monkeypatch.setattr(LogExecutor, "apply", apply_and_ask)
+        await asyncio.sleep(3)
+        return asked[0].result() > late[-1]
+
+    assert simulate(is_taken_after_expiry, members=1, resources=[DistributedQueue]) == waits
