@@ -44,3 +44,21 @@ def test_a_snapshot_waits_for_expired_items_of_an_old_queue_for_a_limited_time(
         return asked[0].result() > late[-1]
 
     assert simulate(is_taken_after_expiry, members=1, resources=[DistributedQueue]) == waits
+
+
+def test_a_snapshot_from_the_leader_ends_the_wait_so_that_the_next_one_is_postponed_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        server = cluster.nodes["a"].server
+        assert server is not None
+        assert server.driver is not None
+        taker, executor = server.driver.snapshots.taker, server.driver.executor
+        monkeypatch.setattr(snapshots, "is_exact", lambda _executor: False)
+        assert taker.postpones(executor, 0)
+
+        taker.received(executor.applied_index, 0)
+
+        assert taker.postpones(executor, snapshots.POSTPONE_MS)
+
+    simulate(scenario, members=1)
