@@ -196,6 +196,9 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
     def _is_snapshot_exact(self) -> bool:
         return self._executor.version >= 5 or not self._executor.overdue(self._expire)  # see `_has_enough`
 
+    def _count_ended_entries(self) -> int:
+        return self._executor.overdue(self._expire)
+
     def restore(self, parts: Iterable[Any]) -> None:
         super().restore(parts)
         self._rebuild_indexes()

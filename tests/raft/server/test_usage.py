@@ -8,10 +8,14 @@ import pytest
 
 from copycat.client import CopycatClient
 from copycat.collections import DistributedMap
+from copycat.coordination import DistributedLock, DistributedQueue
 from copycat.errors import OverloadedError
+from copycat.raft.protocol.operations import PersistenceMode
 from copycat.raft.server.options import ServerLimits
+from copycat.raft.server.quotas import Quotas
 from copycat.raft.server.usage import Meter
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
+from copycat.transaction import Transaction
 from copycat_trials.seeds.backups import start_backups
 from copycat_trials.seeds.knobs import knobs_set
 
@@ -42,6 +46,28 @@ def run(scenario: Callable[[SimulatedCluster, CopycatClient, Maps], Awaitable[No
 async def used_bytes(client: CopycatClient) -> int:
     (usage,) = await client.access.quotas()
     return usage.used.size_bytes
+
+
+def delay_counts(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
+    """Make each count from now on take this long, as that of a large path does."""
+    advance = Meter.advance
+    ends: dict[Meter, float] = {}
+
+    def delayed(meter: Meter, ticket: int, now_ms: int) -> bool:
+        end_ms = ends.setdefault(meter, now_ms + seconds * 1000)
+        is_complete = now_ms >= end_ms and advance(meter, ticket, now_ms)
+        if is_complete:
+            del ends[meter]
+        return is_complete
+
+    monkeypatch.setattr(Meter, "advance", delayed)
+
+
+async def use_up_estimate(client: CopycatClient, maps: Maps) -> None:
+    """Overwrite until the leader must count before it admits 3,000 more bytes, although they fit."""
+    await used_bytes(client)
+    for _ in range(4):
+        await maps[0].put(0, VALUE)
 
 
 @pytest.mark.parametrize("members", [1, 3])
@@ -212,3 +238,176 @@ def test_backups_state_checks_and_counts_overlap_and_commands_continue(seed: int
         assert cluster.invariants.marks.reached["a snapshot fell due during another scan"]
 
     run(scenario, seed=seed, options={"check_interval": 0.1})
+
+
+@pytest.mark.parametrize("count_seconds", [0, 1.5], ids=["answered", "not answered"])
+def test_closing_a_client_ends_its_session_after_its_deferred_writes(
+    count_seconds: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(cluster: SimulatedCluster, client: CopycatClient, maps: Maps) -> None:
+        writer = await cluster.client(session_timeout=30)
+        entries = await writer.get("shop/1", DistributedMap[int, bytes])
+        await (await writer.create("lock", DistributedLock)).lock()
+        await use_up_estimate(client, maps)
+        delay_counts(monkeypatch, count_seconds)
+
+        written = entries.put(1, bytes(3000))
+        await writer.close()
+
+        await (await client.get("lock", DistributedLock)).lock(timeout=3)
+        assert await maps[1].get(1) == bytes(3000)
+        assert (written.exception() is None) == (count_seconds == 0)
+
+    run(scenario, members=1)
+
+
+def test_a_deferred_write_keeps_its_place_when_its_client_reconnects(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(cluster: SimulatedCluster, client: CopycatClient, maps: Maps) -> None:
+        others = await (await cluster.client()).get("shop/0", DistributedMap[int, bytes])
+        await use_up_estimate(client, maps)
+        delay_counts(monkeypatch, 1.5)  # the client reconnects after one second without an answer
+        began = cluster.now
+
+        refused = maps[1].put(1, bytes(6000))
+        while not refused.done():
+            await others.remove(1)  # so no count is valid for a batch that arrives after its start
+            await asyncio.sleep(0.05)
+
+        assert isinstance(refused.exception(), OverloadedError)
+        assert cluster.now - began < 2.5
+
+    run(scenario, members=1)
+
+
+def test_a_session_with_many_deferred_writes_does_not_starve_another() -> None:
+    async def scenario(cluster: SimulatedCluster, client: CopycatClient, maps: Maps) -> None:
+        entries = await (await cluster.client()).get("shop/0", DistributedMap[int, bytes])
+        backlog = []
+        for _ in range(100):
+            backlog.append(entries.put(0, VALUE))
+            await asyncio.sleep(0.0001)  # each is a batch of its own
+
+        await maps[1].put(0, bytes(2000))
+
+        assert sum(each.done() for each in backlog) < 50
+        await asyncio.gather(*backlog)
+
+    run(scenario, members=1)
+
+
+def test_writes_within_the_rate_are_not_refused_because_they_were_deferred(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(cluster: SimulatedCluster, client: CopycatClient, maps: Maps) -> None:
+        await client.access.set_quota(path="shop", size_bytes=QUOTA, commands=10)
+        await use_up_estimate(client, maps)
+        delay_counts(monkeypatch, 2.5)
+
+        writes = [maps[1].put(1, bytes(3000))]
+        for _ in range(20):
+            await asyncio.sleep(0.125)
+            writes.append(maps[1].put(2, b""))
+        await asyncio.gather(*writes)
+
+        burst = await asyncio.gather(*(maps[1].put(2, b"") for _ in range(25)), return_exceptions=True)
+        assert any(isinstance(each, OverloadedError) for each in burst)
+
+    run(scenario, members=1)
+
+
+def test_deleting_a_resource_makes_room_for_the_next_write() -> None:
+    async def scenario(cluster: SimulatedCluster, client: CopycatClient, maps: Maps) -> None:
+        await maps[0].put(1, bytes(3500))
+        with pytest.raises(OverloadedError):
+            await maps[1].put(1, bytes(3500))
+
+        await client.delete("shop/0")
+
+        await maps[1].put(1, bytes(3500))
+
+    run(scenario, members=1)
+
+
+def test_a_new_quota_counts_the_writes_that_were_in_flight_when_it_was_set() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        admin = await cluster.client()
+        entries = await (await cluster.client()).create("shop", DistributedMap[int, bytes])
+        for name in cluster.nodes:
+            cluster.slow_disk(name, 0.2)  # longer than a heartbeat, at which the leader starts to count
+
+        limited = asyncio.ensure_future(admin.access.set_quota(path="shop", size_bytes=5000))
+        await asyncio.sleep(0.1)
+        await entries.put(0, bytes(4000))
+        await limited
+
+        with pytest.raises(OverloadedError):
+            await entries.put(1, bytes(4000))
+
+    simulate(scenario)
+
+
+def test_the_leader_notices_commands_that_add_several_entries() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        client = await cluster.client()
+        entries = await client.create("shop", DistributedMap[int, int])
+        await client.access.set_quota(path="shop", entries=10)
+
+        async def fill(tx: Transaction) -> None:
+            for key in range(20):
+                tx.use(entries).put(key, 0)
+
+        await client.transaction(fill)
+        await asyncio.sleep(0.5)
+
+        with pytest.raises(OverloadedError):
+            await entries.put(20, 0)
+
+    simulate(scenario, members=1)
+
+
+@pytest.mark.parametrize("limit", [{"entries": 60}, {"size_bytes": 40_000}], ids=["entries", "bytes"])
+@pytest.mark.parametrize("end", ["keys expire", "items expire", "session ends"])
+def test_entries_that_wait_for_their_removal_cause_no_refusal(end: str, limit: dict[str, Any]) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        client, owner = await cluster.client(), await cluster.client()
+        kept = await client.create("shop/kept", DistributedMap[int, bytes])
+        old: DistributedQueue[bytes] | DistributedMap[int, bytes]
+        if end == "items expire":
+            old = await client.create("shop/old", DistributedQueue[bytes])
+            await asyncio.gather(*(old.put(VALUE, ttl=1) for _ in range(200)))
+        else:
+            old = await client.create("shop/old", DistributedMap[int, bytes])
+            owned = await owner.get("shop/old", DistributedMap[int, bytes])
+            lifetime: dict[str, Any] = {"ttl": 1} if end == "keys expire" else {"mode": PersistenceMode.EPHEMERAL}
+            await asyncio.gather(*(owned.put(key, VALUE, **lifetime) for key in range(200)))
+        await client.access.set_quota(path="shop", **limit)
+        await owner.close()
+        while await old.size():  # noqa: ASYNC110  # no event tells of it
+            await asyncio.sleep(0.005)
+        await asyncio.sleep(0.025)  # the validity of the count from before
+
+        await kept.put(0, VALUE)
+
+    with knobs_set(["timers-per-block=1", "ephemeral-removed-per-ms=1"]):
+        simulate(scenario)
+
+
+def test_the_counts_of_many_quotas_are_spread_over_event_loop_iterations(monkeypatch: pytest.MonkeyPatch) -> None:
+    advance = Quotas.advance
+    durations = []
+
+    def timed(quotas: Quotas) -> bool:
+        began = asyncio.get_running_loop().time()
+        has_changed = advance(quotas)
+        durations.append(asyncio.get_running_loop().time() - began)
+        return has_changed
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        client = await cluster.client()
+        for number in range(40):
+            await client.create(f"team {number}", DistributedMap[int, int])
+            await client.access.set_quota(path=f"team {number}", size_bytes=QUOTA)
+        monkeypatch.setattr(Quotas, "advance", timed)
+
+        assert len(await client.access.quotas()) == 40
+
+    simulate(scenario, members=1, step_seconds=0.002)
+    assert 0 < max(durations) < 0.01

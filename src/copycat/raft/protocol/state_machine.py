@@ -485,6 +485,10 @@ class StateMachine:
         """
         return True
 
+    def _count_ended_entries(self) -> int:
+        """Count the entries that clients no longer see, and that timers have yet to remove."""
+        return 0
+
     def restore(self, parts: Iterable[Any]) -> None:
         """Become the state that `snapshot` handed over: once, on a machine that has just been configured.
 

@@ -181,6 +181,7 @@ class Admission:
         # By session: the ticket of a batch that waits for a quota count, and the frames from that batch on.
         self._deferred: dict[int, tuple[int, list[tuple[Origin, bytes]]]] = {}
         self._deferred_bytes = 0
+        self._closing: dict[int, Origin] = {}  # sessions whose end waits behind their deferred batches, and who asked
         self._has_owners = executor.access.is_used  # whether the log is to say whose sessions are
         self._are_owners_named = self._has_owners  # also of those that began before
         self._sessions = executor.sessions
@@ -190,7 +191,8 @@ class Admission:
         self._frees = executor.frees  # whether commands only let the state shrink
         self._random = random
         self._now_ms = now_ms
-        self._appended: dict[int, int] = {}  # the last sequence accepted, if it is above what is applied
+        # By session: the last sequence accepted, if it is above what is applied.
+        self._appended: dict[int, int] = {} if quotas is None else quotas.appended
         self._origins: dict[int, Origin] = {}
         self._registering: dict[bytes, Origin] = {}
         self._kept: dict[int, tuple[int, int]] = {}  # keep-alives of this turn: session -> (ack, event ack)
@@ -276,13 +278,27 @@ class Admission:
 
     def resume_deferred(self) -> None:
         """Present the deferred batches to the quotas again, because a count is complete or a limit has changed."""
-        deferred = self._deferred
+        if not self._deferred or self.quotas is None:
+            return
+        oldest_first = sorted(self._deferred.items(), key=lambda each: each[1][0])
         self._deferred = {}
         self._deferred_bytes = 0
-        for ticket, frames in deferred.values():
-            for place, (origin, frame) in enumerate(frames):
-                # The count that the first batch waited for does not include the effect of that batch.
-                self.batches(origin, [frame], 0 if place else ticket)
+        with self.quotas.resuming():
+            for session_id, (ticket, frames) in oldest_first:
+                self._resume(session_id, ticket, frames)
+
+    def _resume(self, session_id: int, ticket: int, frames: list[tuple[Origin, bytes]]) -> None:
+        closer = self._closing.get(session_id)
+        if closer is not None:
+            self.bind(session_id, closer)  # a client that closes may have disconnected, and will not resend anything
+        _, first_frame = frames[0]
+        for origin, frame in frames:
+            # The ticket is for the first batch and its resent copies. The count does not include that batch's effect,
+            # so it cannot decide on later ones.
+            self.batches(origin, [frame], ticket if frame == first_frame else 0)
+        if closer is not None and session_id not in self._deferred:
+            del self._closing[session_id]
+            self.add(ItemKind.UNREGISTER, session_id)
 
     def _refuse_beyond(self, origin: Origin, session: ServerSession, first: int, beyond: Beyond) -> None:
         if beyond.at_once:
@@ -430,14 +446,17 @@ class Admission:
             self._stamps[session_id] = stamp
 
     def unregister(self, origin: Origin, frame: bytes) -> None:
-        """A session's orderly end."""
+        """A session's orderly end, which follows the batches that it has sent."""
         _, session_id, secret = unpack(HEADER_UNREGISTER, frame)
         session = self._sessions.get(session_id)
         if session is None or not self._is_shown(session, secret, origin):
             self._end_unknown(origin, session_id)
             return
         self.bind(session_id, origin)
-        self.add(ItemKind.UNREGISTER, session_id)
+        if session_id in self._deferred:
+            self._closing[session_id] = origin
+        else:
+            self.add(ItemKind.UNREGISTER, session_id)
 
     def _end_unknown(self, origin: Origin, session_id: int) -> None:
         """Tell a client that its session is over. One that a later leader has let in is not known here either."""
@@ -527,6 +546,7 @@ class Admission:
         """The session is over; say who held it."""
         self._appended.pop(session_id, None)
         self._beyond.pop(session_id, None)
+        self._closing.pop(session_id, None)
         self._doomed.pop(session_id, None)
         self.contacts.ended(session_id)
         self._stamps.pop(session_id, None)

@@ -19,7 +19,8 @@ Source: protocol §5.13.
 """
 
 import itertools
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
@@ -38,6 +39,9 @@ PROMPT_MAX, PROMPT_A_SECOND = 100, 2
 HELD_BACK_MS: Final = 250
 """So long the others wait. Each makes a greedy program call again, which costs the leader as much as a write."""
 
+COUNT_MS_A_PASS: Final = 3
+"""After this time in one pass of the driver, the other counts wait for the next. A new leader counts all quotas."""
+
 PATHS_MAX: Final = 10_000  # remembered, whatever they belong to
 
 REMOVING_WORKS: Final = "removing still works"
@@ -46,17 +50,20 @@ REMOVING_WORKS: Final = "removing still works"
 class Account:
     """Commands a second of one team, and how many there were in the last whole one.
 
-    most: how much it holds, and how much may be owed.
+    most: how much it holds, and how much may be owed. is_saving: whether it fills beyond that, because commands that
+    arrived at an allowed rate are deferred and will be paid together.
     """
 
     def __init__(self, a_second: int, most: int, now_ms: int) -> None:
+        self.is_saving = False
         self._a_second, self._most = a_second, most
         self._left, self._filled_ms = float(most), now_ms
         self._second, self._count, self._before = now_ms // 1000, 0, 0
 
     def has(self, count: int, now_ms: int) -> bool:
         """Whether there is something left, and so many commands do not owe too much."""
-        self._left = min(self._most, self._left + (now_ms - self._filled_ms) * self._a_second / 1000)
+        filled = self._left + (now_ms - self._filled_ms) * self._a_second / 1000
+        self._left = filled if self.is_saving else min(self._most, filled)
         self._filled_ms = now_ms
         return self._left >= 1 and self._left - count >= -self._most
 
@@ -154,10 +161,12 @@ class Quotas:
 
     Attributes:
         has_work: Whether `advance` has anything to do.
+        appended: The last admitted sequence number of each session. `Admission` maintains it, also without quotas.
     """
 
     def __init__(self, executor: LogExecutor, scanner: Scanner, now_ms: Callable[[], int]) -> None:
         self.has_work = False
+        self.appended: dict[int, int] = {}
         self._executor = executor
         self._scanner = scanner
         self._now_ms = now_ms
@@ -169,6 +178,7 @@ class Quotas:
         self._counting: dict[Meter, None] = {}  # meters with a count that is requested or in progress
         self._usage_requests: list[tuple[int, Callable[[], object]]] = []
         self._have_limits_changed = False
+        self._deferring: set[Account] = set()  # of the teams that have a deferred batch
 
     def why_not(
         self, user: str, session: ServerSession, first: int, count: int, blob: bytes, ticket: int = 0
@@ -205,7 +215,9 @@ class Quotas:
         for team, why, _ in verdicts:
             if why:
                 return team.refuse_commands(why, now_ms)
-        for _, _, undecided in verdicts:
+        for team, _, undecided in verdicts:
+            team.account.is_saving = True
+            self._deferring.add(team.account)
             for meter in undecided:
                 meter.defer(ticket)
                 self._request_count(meter, next(self._tickets))  # also of batches that were admitted since
@@ -223,11 +235,7 @@ class Quotas:
             Whether the caller must present the deferred batches again, oldest first.
         """
         teams = self._up_to_date()
-        now = self._now_ms()
-        finished = [meter for meter in self._counting if meter.advance(next(self._tickets), now)]
-        for meter in finished:
-            del self._counting[meter]
-        has_changed = bool(finished) or self._have_limits_changed
+        has_changed = self._advance_meters() or self._have_limits_changed
         self._have_limits_changed = False
         self.has_work = bool(self._counting)
         if has_changed:
@@ -238,6 +246,30 @@ class Quotas:
             for ticket, answer in requests:
                 self.when_counted(answer, ticket)
         return has_changed
+
+    def _advance_meters(self) -> bool:
+        """Advance the counts in round-robin order for at most `COUNT_MS_A_PASS`. Return whether any is complete."""
+        now = self._now_ms()
+        is_any_complete = False
+        for meter in list(self._counting):
+            if self._now_ms() - now >= COUNT_MS_A_PASS:
+                self._scanner.wake()
+                break
+            del self._counting[meter]
+            if meter.advance(next(self._tickets), now):
+                is_any_complete = True
+            else:
+                self._counting[meter] = None
+        return is_any_complete
+
+    @contextmanager
+    def resuming(self) -> Iterator[None]:
+        """Enclose the presentation of all deferred batches. A team of which none is deferred again stops saving."""
+        before = self._deferring
+        self._deferring = set()
+        yield
+        for account in before - self._deferring:
+            account.is_saving = False
 
     def _names_at(self, path: str) -> list[str]:
         found = self._above.get(path)
@@ -268,15 +300,29 @@ class Quotas:
     def _renewed(self, before: TeamQuota | None, name: str, quota: Quota, now_ms: int) -> TeamQuota:
         if before is not None and before.quota == quota:
             return before
-        usage = PathUsage(name.partition("/")[2], self._executor, self._scanner) if before is None else before.usage
+        usage = self._new_usage(name.partition("/")[2]) if before is None else before.usage
         team = TeamQuota(name, quota, usage, now_ms)
         for meter in team.meters:
             self._request_count(meter, next(self._tickets))
         return team
 
+    def _new_usage(self, path: str) -> PathUsage:
+        """Make the meters of a new quota. Their first count waits for the batches in flight to any path."""
+        usage = PathUsage(path, self._executor, self._scanner)
+        for session_id, last_sequence in self.appended.items():
+            usage.admit(next(self._tickets), session_id, last_sequence, 0, 0)
+        return usage
+
     def watch(self) -> None:
-        """Start counting for new quotas before a client has to wait for it. Call it a few times a second."""
-        self._up_to_date()
+        """Start the counts for which no client waits yet. Call it a few times a second.
+
+        These are the first counts of new quotas, and recounts of entries: the estimate assumes one entry for each
+        command, but a transaction or a user's command may add many.
+        """
+        now = self._now_ms()
+        for team in self._up_to_date().values():
+            if team.quota.entries and team.usage.entries.is_outdated(now):
+                self._request_count(team.usage.entries, next(self._tickets))
 
     @property
     def problem(self) -> str | None:

@@ -19,6 +19,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple, Protocol
 
 from copycat.raft.machine.executor import LogExecutor
+from copycat.raft.machine.host import MachineHost
 from copycat.raft.machine.tables import Steps
 
 PIECE_BYTES: Final = 1 << 20
@@ -33,6 +34,9 @@ Recounting a full path therefore takes a few percent of the leader's time, howev
 
 COOLDOWN_DIVISOR: Final = 16
 """Even if a batch waits, a count starts only after this fraction of the previous count's validity has passed."""
+
+RECOUNT_MS: Final = 10
+"""The least cooldown after a provisional count, which is repeated until timers have removed the ended entries."""
 
 REPORT_AGE_MS: Final = 1000
 """A request for the usage gets a new count unless the latest one stays valid for longer than this."""
@@ -66,10 +70,13 @@ class Tally(NamedTuple):
     Attributes:
         amounts: The numbers to add up. They describe the state at the time of the scan, but are computed on demand.
         resources: The number of resources that were scanned.
+        is_provisional: Whether the amounts include entries that have ended and wait for their removal. Such a count may
+            admit a batch, but never refuses one.
     """
 
     amounts: Iterator[int]
     resources: int
+    is_provisional: bool = False
 
 
 class InFlight(NamedTuple):
@@ -115,6 +122,7 @@ class Meter:
         self._added = 0  # by the admitted batches that `counted` does not include
         self._last_admitted = 0  # a ticket
         self._includes_before = 0  # `counted` includes all batches with a lower ticket
+        self._is_provisional = False
         self._valid_until_ms = 0
         self._cooldown_until_ms = 0
         self._requested: int | None = None  # the next count must include all batches with a lower ticket
@@ -133,7 +141,7 @@ class Meter:
             return Fit.UNKNOWN
         if self.counted + self._added + amount <= limit:
             return Fit.UNKNOWN if self.is_reserved else Fit.FITS
-        if self.counted + amount > limit and self._is_valid_for(ticket, now_ms):
+        if self.counted + amount > limit and not self._is_provisional and self._is_valid_for(ticket, now_ms):
             return Fit.EXCEEDS
         return Fit.UNKNOWN
 
@@ -152,6 +160,10 @@ class Meter:
     def needs_count_to_report(self, ticket: int, now_ms: int) -> bool:
         """Whether a request for the usage, which arrived with `ticket`, should wait for a new count."""
         return not self._is_valid_for(ticket, now_ms) and self._valid_until_ms - now_ms <= REPORT_AGE_MS
+
+    def is_outdated(self, now_ms: int) -> bool:
+        """Whether the latest count lacks an admitted batch, and is old enough that a recount is affordable."""
+        return self._last_admitted >= self._includes_before and now_ms >= self._valid_until_ms
 
     def request_count(self, ticket: int, now_ms: int) -> None:
         """Request a count that includes all batches before `ticket`, unless one is requested or in progress."""
@@ -182,8 +194,10 @@ class Meter:
         self.counted = count.total
         self._added = count.added
         self._includes_before = count.includes_before
+        self._is_provisional = count.tally.is_provisional
         self._valid_until_ms = now_ms + validity_ms
-        self._cooldown_until_ms = now_ms + validity_ms // COOLDOWN_DIVISOR
+        least_ms = RECOUNT_MS if self._is_provisional else 0
+        self._cooldown_until_ms = now_ms + max(least_ms, validity_ms // COOLDOWN_DIVISOR)
         self._count = None
         return True
 
@@ -251,19 +265,29 @@ class PathUsage:
 
     def _scan_entries(self) -> Steps[Tally]:
         # One step suffices, because each resource knows its number of entries.
-        counts = {host.path: host.count() for host in self._executor.machines.hosts_below(self._path)}
+        hosts = self._executor.machines.hosts_below(self._path)
+        counts = {host.path: max(0, host.count() - _count_ended(host)) for host in hosts}
         self._empty = {path for path, count in counts.items() if not count}
         yield from ()
         return Tally(iter([sum(counts.values()) + len(self._empty)]), len(counts))
 
     def _scan_bytes(self) -> Steps[Tally]:
         states = list[Iterator[bytes]]()
+        is_provisional = False
         for host in self._executor.machines.hosts_below(self._path):
+            is_provisional = is_provisional or _count_ended(host) > 0
             # A user's `snapshot` may raise anything. Snapshots report that; a count must not halt the leader.
             with suppress(Exception):
                 states.append((yield from host.look()))
             yield None
-        return Tally(_sizes(states), len(states))
+        return Tally(_sizes(states), len(states), is_provisional)
+
+
+def _count_ended(host: MachineHost) -> int:
+    try:
+        return host.machine._count_ended_entries()
+    except Exception:  # a user's subclass may raise anything, and a count must not halt the leader
+        return 0
 
 
 def _sizes(states: list[Iterator[bytes]]) -> Iterator[int]:
