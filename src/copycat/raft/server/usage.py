@@ -141,8 +141,8 @@ class Meter:
             return Fit.UNKNOWN
         if self.counted + self._added + amount <= limit:
             return Fit.UNKNOWN if self.is_reserved else Fit.FITS
-        if self.counted + amount > limit and not self._is_provisional and self._is_valid_for(ticket, now_ms):
-            return Fit.EXCEEDS
+        if self.counted + amount > limit and self._is_valid_for(ticket, now_ms):
+            return Fit.UNKNOWN if self._is_provisional else Fit.EXCEEDS
         return Fit.UNKNOWN
 
     def _is_valid_for(self, ticket: int, now_ms: int) -> bool:
