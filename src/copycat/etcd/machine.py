@@ -267,7 +267,7 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
 
     def _answer(self, step: Step) -> bytes | Oversized:
         """Do all of a step, and encode its response unless that is too large."""
-        budget = ResponseBudget()
+        budget = ResponseBudget(self._keys)
         return budget.encode(self._do(step, budget))
 
     def _do(self, step: Step, budget: ResponseBudget) -> ResponseOp:
@@ -283,7 +283,7 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
                 keys.delete(each.key)
             return DeleteRangeResponse(keys.revision, len(gone), budget.take(gone) if step.prev_kv else ())
         if isinstance(step, RangeRequest):
-            return budget.read(step, keys.changed_count, self._range)
+            return budget.read(step, self._range)
         responses = tuple([self._do(each, budget) for each in step.steps])
         return TxnResponse(keys.revision, step.succeeded, responses)
 
@@ -464,10 +464,13 @@ class KeySpace:
     def __len__(self) -> int:
         return len(self._records)
 
-    @property
-    def changed_count(self) -> int:
-        """The number of changes since `finish`."""
-        return len(self._new)
+    def changed_keys(self, start: int) -> list[bytes]:
+        """Return the key of each change since `finish`, except for the first `start` changes."""
+        return [key for _, key, _, _ in self._new[start:]]
+
+    def boundaries(self) -> list[bytes]:
+        """Return keys that divide all keys into short runs. They differ between members, so no result may show them."""
+        return self._order.boundaries()
 
     def get(self, key: bytes) -> KeyValue | None:
         """Return the record of the key."""
@@ -666,6 +669,10 @@ class KeysInOrder(Derived):
         (first, start), (last, end) = self._place(key), self._end(range_end)
         for at in range(first, last + 1):
             yield from self._chunks[at][start if at == first else 0 : end if at == last else None]
+
+    def boundaries(self) -> list[bytes]:
+        """Return the first key of each chunk but the first."""
+        return self._firsts[1:]
 
     def _chunk_of(self, key: bytes) -> int:
         return max(bisect_right(self._firsts, key) - 1, 0)
