@@ -14,6 +14,7 @@ import logging
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
+from itertools import chain
 from typing import Any, Final
 from urllib.parse import quote
 
@@ -48,6 +49,12 @@ MESSAGE_BYTES_MAX: Final = 2 << 20
 
 PREFIX_BYTES: Final = 5
 """Of each message: whether it is compressed, and how long it is."""
+
+ANSWER_BYTES_MAX: Final = (1 << 32) - 1
+"""The largest length that the prefix can state."""
+
+WRITE_BYTES: Final = 64 << 10
+"""So much is written before the end of the turn, so that a full transport stops those who send."""
 
 STREAM_BYTES: Final = MESSAGE_BYTES_MAX + PREFIX_BYTES
 """So much a client may send of a request before something of it was taken."""
@@ -191,15 +198,26 @@ class GrpcStream:
     async def send(self, message: bytes) -> None:
         """Answer with one more message. Waits while the client does not read."""
         async with self._turn:
-            await self._connection.send(self, _prefixed(message))
+            if len(message) <= WRITE_BYTES:
+                await self._connection.send(self, _prefix(len(message)) + message)
+            else:  # without a copy, because thousands of watches may be sending the same bytes
+                await self._connection.send(self, _prefix(len(message)))
+                await self._connection.send(self, message)
 
     async def answer(self, message: bytes) -> None:
         """Answer with the only message. Raises CallError if the client does not read it."""
-        await self._connection.send_answer(self, _prefixed(message))
+        await self.answer_in_pieces(len(message), (message,))
+
+    async def answer_in_pieces(self, size: int, pieces: Iterable[bytes]) -> None:
+        """Answer with the only message, which has `size` bytes in at least one piece. Raises as `answer`."""
+        if size > ANSWER_BYTES_MAX:
+            raise CallError(Code.RESOURCE_EXHAUSTED, f"gRPC cannot send {size:,} bytes at once: use limit")
+        rest = iter(pieces)
+        await self._connection.send_answer(self, PREFIX_BYTES + size, chain((_prefix(size) + next(rest),), rest))
 
 
-def _prefixed(message: bytes) -> bytes:
-    return b"\0" + len(message).to_bytes(4, "big") + message
+def _prefix(size: int) -> bytes:
+    return b"\0" + size.to_bytes(4, "big")
 
 
 Serve = Callable[[GrpcStream], Coroutine[Any, Any, None]]
@@ -224,6 +242,7 @@ class GrpcConnection(asyncio.Protocol):
         self._is_full = False  # the client reads nothing
         self._is_ending = False
         self._will_write = False
+        self._unwritten = 0  # bytes of messages that wait for that
         self._heard = 0  # bytes for which the client has not got leave for others
         self._waiting = 0  # bytes that came, of all streams
         self._resets = 0
@@ -439,30 +458,46 @@ class GrpcConnection(asyncio.Protocol):
         while (at := self._send_from(stream, data, at)) < len(data):
             await self._wait_for_room()
 
-    async def send_answer(self, stream: GrpcStream, data: bytes) -> None:
-        """Send the only answer of a call, as `send` does. Raises CallError if the client does not read.
+    async def send_answer(self, stream: GrpcStream, size: int, pieces: Iterable[bytes]) -> None:
+        """Send the only answer of a call, of `size` bytes, as `send` does.
 
         A watch may wait for its client for any time. Answers may not: each of 10,000 calls could hold megabytes.
+
+        Raises:
+            CallError: The client does not read.
         """
-        at = self._send_from(stream, data, 0)
-        if at == len(data):
-            return
-        if not self._unread:
-            self._read_at = self._loop.time()
-        patience = STALLED_SECONDS if self._unread > WAITING_BYTES_MAX else UNREAD_SECONDS
-        self._unread += len(data)
+        patience: float | None = None  # until the answer first has to wait
+        left = size
         try:
-            while at < len(data):
-                with suppress(TimeoutError):  # a moment at least: it may be this loop that has not read
-                    async with asyncio.timeout(max(self._read_at + patience - self._loop.time(), 0.1)):
-                        await self._wait_for_room()
-                if (sent := self._send_from(stream, data, at)) > at:
-                    at = sent
-                    self._read_at = self._loop.time()
-                elif self._loop.time() >= self._read_at + patience:
-                    raise CallError(Code.RESOURCE_EXHAUSTED, "done, but the client does not read its answers")
+            for data in pieces:
+                at = self._send_from(stream, data, 0)
+                if patience is None and at < len(data):
+                    if not self._unread:
+                        self._read_at = self._loop.time()
+                    patience = STALLED_SECONDS if self._unread > WAITING_BYTES_MAX else UNREAD_SECONDS
+                    self._unread += size
+                if patience is not None:
+                    if at:
+                        self._read_at = self._loop.time()
+                    await self._send_rest(stream, data, at, patience)
+                left -= len(data)
+                if left:
+                    await asyncio.sleep(0)  # a client that keeps up must not delay the others
         finally:
-            self._unread -= len(data)
+            if patience is not None:
+                self._unread -= size
+
+    async def _send_rest(self, stream: GrpcStream, data: bytes, at: int, patience: float) -> None:
+        """Send `data[at:]`. Raises CallError once the client has read no answer for `patience` seconds."""
+        while at < len(data):
+            with suppress(TimeoutError):  # a moment at least: it may be this loop that has not read
+                async with asyncio.timeout(max(self._read_at + patience - self._loop.time(), 0.1)):
+                    await self._wait_for_room()
+            if (sent := self._send_from(stream, data, at)) > at:
+                at = sent
+                self._read_at = self._loop.time()
+            elif self._loop.time() >= self._read_at + patience:
+                raise CallError(Code.RESOURCE_EXHAUSTED, "done, but the client does not read its answers")
 
     async def _wait_for_room(self) -> None:
         self._room = self._room or self._loop.create_future()
@@ -482,7 +517,11 @@ class GrpcConnection(asyncio.Protocol):
                 break
             self._h2.send_part(stream.id, data[at : at + size])
             at += size
-            self._write_soon()
+            self._unwritten += size
+            if self._unwritten >= WRITE_BYTES:
+                self._write()
+            else:
+                self._write_soon()
         return at
 
     def _write_soon(self) -> None:
@@ -493,6 +532,7 @@ class GrpcConnection(asyncio.Protocol):
 
     def _write(self) -> None:
         self._will_write = False
+        self._unwritten = 0
         data = self._h2.take_all()
         if data and not self.transport.is_closing():
             self.transport.write(data)

@@ -35,6 +35,7 @@ from copycat.etcd.messages import (
     message_decoder,
     plain,
 )
+from copycat.etcd.pieces import RangeRecords
 from copycat.resource import ConsistencyLevel, RefusedError, Resource, ResourceContext, Timeout, rows
 from copycat.resource.event_stream import Feed, follow
 from copycat.resource.resource import SessionClient
@@ -103,12 +104,19 @@ class EtcdStore(Resource, machine=EtcdMachine):
 
         Raises OverloadedError if there is no such moment, because so much changes that the past is soon forgotten.
         """
+        return await self._range_into(RangeRecords(), request, consistency, timeout)
+
+    async def _range_into(
+        self, kvs: RangeRecords, request: RangeRequest, consistency: ConsistencyLevel | None, timeout: Timeout = ...
+    ) -> RangeResponse:
+        """Do what `range` does, and collect the pages in `kvs`."""
         check_request(request)
         asked = plain(request)
         for _ in range(ATTEMPTS_MAX):
+            kvs.clear()
             try:
                 first = page = await self._read(asked, _range, "range", consistency, timeout)
-                kvs = [*page.kvs]
+                kvs.add_page(page.kvs, page.more and len(page.kvs) != asked.limit)
                 while page.more and len(kvs) != asked.limit:
                     rest = replace(
                         asked,
@@ -117,7 +125,7 @@ class EtcdStore(Resource, machine=EtcdMachine):
                         revision=asked.revision if asked.revision > 0 else first.revision,
                     )
                     page = await self._read(rest, _range, "range", ConsistencyLevel.SERIALIZABLE, timeout)
-                    kvs += page.kvs
+                    kvs.add_page(page.kvs, page.more)
             except EtcdError as error:
                 if asked.revision > 0 or error.refusal is not EtcdRefusal.COMPACTED:
                     raise
