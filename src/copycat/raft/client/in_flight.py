@@ -486,6 +486,12 @@ class EventInbox:
 
 # -- queries -----------------------------------------------------------------------------------------------------------
 
+RESULT_BYTES_LARGE = 4 << 10
+RESULT_BYTES_GUESS = 256 << 10  # after a server has said only that the results of a group are too large
+ANSWERS_BYTES_AIM = 4 << 20
+"""While results are large, queries with about so many bytes of answers are in flight. A server drops the answers that a
+connection has no room for, so more queries would only be executed again and again."""
+
 
 class QueryGroup(Struct, eq=False):
     """Queries of one consistency level that were called one after another, and are answered together.
@@ -530,6 +536,7 @@ class Queries:
         self.last_request = 0
         self._backoff = backoff
         self._count_max = BATCH_COUNT_FIRST
+        self.result_bytes = 0  # expected of each query
         self.retry_at = inf
 
     @property
@@ -564,14 +571,18 @@ class Queries:
         if not self.to_send:
             return []
         groups, self.to_send, self._growing = self.to_send, [], None
+        room = inf  # for further queries in flight
+        if self.result_bytes > RESULT_BYTES_LARGE:
+            room = ANSWERS_BYTES_AIM / self.result_bytes - sum(len(each.tokens) for each in self._asked.values())
+            groups = list(filter(set(groups).__contains__, self.groups))  # oldest first, as they are released
         frames = []
         for group in groups:
-            if group.sequence > last_sent:
-                self.to_send.append(group)
-            elif group.blob:
-                frames.append(self._frame(group, session, floor))
-            else:
-                frames += [self._frame(part, session, floor) for part in self._parts(group)]
+            for part in (group,) if group.blob or group.sequence > last_sent else self._parts(group):
+                if part.sequence > last_sent or (room <= 0 and part is not self.groups[0]):
+                    self.to_send.append(part)
+                else:
+                    room -= len(part.tokens)
+                    frames.append(self._frame(part, session, floor))
         return frames
 
     def _parts(self, group: QueryGroup) -> list[QueryGroup]:
@@ -612,6 +623,7 @@ class Queries:
         del self._asked[request]
         group.answer = (index, event_index, results)
         self._count_max = next_count_max(self._count_max, len(results), len(frame))
+        self.result_bytes = max(len(frame) // len(results), self.result_bytes * 7 // 8)
         self._backoff.reset()
 
     def release(self, floor: int, events: EventInbox, now: float) -> tuple[list[Resolved], int]:
@@ -661,6 +673,7 @@ class Queries:
 
     def _split(self, group: QueryGroup) -> None:
         """Ask again in two halves: the answers are too large together."""
+        self.result_bytes = max(self.result_bytes, RESULT_BYTES_GUESS)
         half = len(group.tokens) // 2
         self._count_max = max(1, min(self._count_max, half))
         rest = self._cut(group, half)

@@ -1,0 +1,49 @@
+"""A client sends only as many queries with large results as a server has room to answer."""
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from copycat.collections import DistributedMap
+from copycat.raft.machine.executor import LogExecutor
+from copycat.testing.simulator.cluster import SimulatedCluster, simulate
+
+VALUE = bytes(1_000_000)
+
+
+@pytest.mark.parametrize("has_read_before", [False, True])
+def test_many_reads_of_a_large_value_are_spread_out(has_read_before: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    query = LogExecutor.query
+    answered: dict[float, int] = {}  # bytes at each moment
+
+    def counting(*arguments: Any) -> bytes | None:
+        answer = query(*arguments)
+        now = asyncio.get_running_loop().time()
+        answered[now] = answered.get(now, 0) + len(answer or b"")
+        return answer
+
+    async def main(cluster: SimulatedCluster) -> None:
+        values = await (await cluster.client()).create("map", DistributedMap[str, bytes])
+        await values.put("large", VALUE)
+        if has_read_before:
+            await values.get("large")
+        monkeypatch.setattr(LogExecutor, "query", counting)
+        assert await asyncio.gather(*[values.entry("large") for _ in range(48)])
+
+    simulate(main, members=1)
+    assert sum(answered.values()) < 49 * len(VALUE)
+    assert max(answered.values()) < 16 << 20
+
+
+def test_reads_that_are_held_back_are_sent_before_the_client_closes() -> None:
+    async def main(cluster: SimulatedCluster) -> None:
+        client = await cluster.client()
+        values = await client.create("map", DistributedMap[str, bytes])
+        await values.put("large", VALUE)
+        await values.get("large")
+        reads = [values.entry("other") for _ in range(20)]
+        await client.close()
+        assert await asyncio.gather(*reads) == [None] * 20
+
+    simulate(main, members=1)
