@@ -8,16 +8,19 @@ from typing import Any
 import pytest
 
 from copycat.collections import map_machine
+from copycat.errors import ProtocolError
 from copycat.etcd import machine as etcd
 from copycat.etcd.messages import EVERYTHING, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
-from copycat.raft.machine.snapshot import capture, restore
+from copycat.raft.machine.snapshot import Kind, capture, restore
 from copycat.raft.protocol.operations import RESULT_TOO_LARGE
 from copycat.raft.protocol.wire import (
+    PIECE,
     decode_chunks,
     decode_events,
     decode_results,
     encode_chunks,
     encode_events,
+    encode_msgpack,
     encode_operations,
 )
 from copycat.raft.server.machines import new_executor
@@ -193,6 +196,35 @@ def test_an_event_for_many_handles_is_kept_once(member: Member) -> None:
         snapshot_bytes = sum(map(len, encode_chunks(capture(member.executor))))
 
     assert snapshot_bytes > COUNT * MIB
+
+
+def test_an_event_for_many_handles_is_kept_once_after_a_snapshot(member: Member) -> None:
+    member.run(*[[member.amplifier, instance, LISTEN] for instance in range(100, 100 + COUNT)])
+    member.run([member.amplifier, 0, PUBLISH, False, MIB // 4, 1], [member.amplifier, 0, PUBLISH, False, 1000, 1])
+    classes = [map_machine.MapMachine, etcd.EtcdMachine, amplifier(HERE)]
+    restored = new_executor(lambda *given: ResourceManager(*given, classes), member.executor.machines.codec)
+    with little_memory(24):
+        restore(restored, decode_chunks(encode_chunks(capture(member.executor))))
+
+    hashes = member.hashes()
+    member.executor = restored
+    assert member.hashes() == hashes
+
+
+@pytest.mark.parametrize("last", [b"", b"short", "no event", [b"nested"]])
+def test_a_record_of_events_is_read_from_pieces_of_any_size(last: Any) -> None:
+    record = [Kind.EVENTS, 70_000, 3, [*(encode_msgpack([5, each, 1, bytes(1100)]) for each in (1, 300, 1)), last]]
+    data = encode_msgpack(record)
+
+    def read(data: bytes, size: int) -> list[list[Any]]:
+        pieces = [[PIECE, data[at : at + size], at + size < len(data)] for at in range(0, len(data), size)]
+        return list(decode_chunks([encode_msgpack(pieces)]))
+
+    for size in (1, 7, 1200, len(data)):
+        assert read(data, size) == [record]
+        for damaged in (data[:-1], data[:2000], data + encode_msgpack(b"more")):
+            with pytest.raises(ProtocolError):
+                read(damaged, size)
 
 
 def test_each_handle_gets_a_shared_event_under_its_own_number(member: Member) -> None:

@@ -132,6 +132,10 @@ class Oversized:
         return self._size
 
 
+SHARED_EVENT_BYTES_MIN = 1 << 10
+"""A larger event is kept once for all handles."""
+
+
 class SharedEvent:
     """An encoded event that is kept as its own header and the end of another event. `bytes(event)` joins them.
 

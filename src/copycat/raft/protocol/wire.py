@@ -13,6 +13,7 @@ Source: protocol §5.1, §5.8, §8.4, §10.8, §10.9, §10.11.
 """
 
 import enum
+import re
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, pairwise
@@ -25,7 +26,14 @@ import msgspec
 from copycat.errors import Outcome, ProtocolError
 from copycat.io.msgpack import FLAT, UNREADABLE, array_header, bytes_header
 from copycat.raft.protocol.entries import NOT_YET, Pieces
-from copycat.raft.protocol.operations import RESULT_TOO_LARGE, RESULTS_TOO_LARGE, Encoded, OperationFailure, SharedEvent
+from copycat.raft.protocol.operations import (
+    RESULT_TOO_LARGE,
+    RESULTS_TOO_LARGE,
+    SHARED_EVENT_BYTES_MIN,
+    Encoded,
+    OperationFailure,
+    SharedEvent,
+)
 from copycat.raft.protocol.rights import UNKNOWN_CALLER, Caller
 
 
@@ -457,7 +465,8 @@ def encode_chunks(records: Iterable[list[Any]], chunk_bytes: int = CHUNK_BYTES) 
 
 def decode_chunks(chunks: Iterable[bytes]) -> Iterator[list[Any]]:
     """The records of these chunks, as they come. Raises ProtocolError."""
-    pieces: list[bytes] = []
+    pieces: _RecordInPieces | None = None
+    arguments: dict[memoryview, memoryview] = {}
     for chunk in chunks:
         for record in _read_chunk(_decode_chunk, chunk):
             if record[:1] != [PIECE]:
@@ -467,12 +476,68 @@ def decode_chunks(chunks: Iterable[bytes]) -> Iterator[list[Any]]:
                 continue
             if len(record) != 3 or type(record[1]) is not bytes or type(record[2]) is not bool:
                 raise ProtocolError("a piece of a snapshot's record is not bytes and whether more follow")
-            pieces.append(record[1])
+            pieces = pieces or _RecordInPieces(arguments)
+            pieces.add(record[1])
             if not record[2]:
-                whole, pieces = b"".join(pieces), []
-                yield _read_chunk(_decode_record, whole)
+                whole = pieces.decode()
+                pieces = None
+                yield whole
     if pieces:
         raise ProtocolError("the last record of a snapshot lacks its last piece")
+
+
+_UNSIGNED = rb"(?:[\x00-\x7f]|\xcc.|\xcd..|\xce....|\xcf.{8})"
+_ARRAY = rb"(?:[\x90-\x9f]|\xdc..|\xdd....)"
+_EVENTS_HEAD = re.compile(rb"\x94\x04" + 2 * _UNSIGNED + _ARRAY, re.DOTALL)  # [EVENTS, index, previous, [
+_EVENT_HEAD = re.compile(_ARRAY + 2 * _UNSIGNED, re.DOTALL)  # [target, instance,
+_BYTES_HEAD = re.compile(rb"\xc4.|\xc5..|\xc6....", re.DOTALL)
+
+
+class _RecordInPieces:
+    """Collects the pieces of one record of a snapshot.
+
+    The events of one index are decoded as they arrive. The snapshot has a copy for each handle, which together may be
+    far larger than the memory of a member, so events that differ only in their handle share their bytes again.
+
+    Args:
+        arguments: What follows the handle in each large event of this snapshot so far.
+    """
+
+    def __init__(self, arguments: dict[memoryview, memoryview]) -> None:
+        self._arguments = arguments
+        self._head = b""  # of a record of events
+        self._events: list[bytes | SharedEvent] = []
+        self._rest = bytearray()
+
+    def add(self, piece: bytes) -> None:
+        rest = self._rest
+        rest += piece
+        if not self._head:
+            if (head := _EVENTS_HEAD.match(rest)) is None:
+                return
+            self._head = bytes(head[0])
+            del rest[: head.end()]
+        while (header := _BYTES_HEAD.match(rest)) is not None:
+            end = header.end() + int.from_bytes(header[0][1:], "big")
+            if end > len(rest):
+                return
+            self._events.append(self._shared(bytes(rest[header.end() : end])))
+            del rest[:end]
+
+    def _shared(self, event: bytes) -> bytes | SharedEvent:
+        if len(event) <= SHARED_EVENT_BYTES_MIN or (head := _EVENT_HEAD.match(event)) is None:
+            return event
+        own = memoryview(event)[head.end() :]
+        first = self._arguments.setdefault(own, own)
+        return event if first is own else SharedEvent(head[0], first)
+
+    def decode(self) -> list[Any]:
+        """Return the record. Raises ProtocolError."""
+        self._rest[:0] = self._head + encode_msgpack(None) * len(self._events)
+        record = _read_chunk(_decode_record, self._rest)
+        if self._events:
+            record[-1][: len(self._events)] = self._events
+        return record
 
 
 def _encode_record(record: list[Any]) -> Iterator[bytes]:
@@ -530,7 +595,7 @@ def _cut(parts: Iterable[bytes]) -> Iterator[bytes]:
         yield bytes(waiting)
 
 
-def _read_chunk(decode: Any, data: bytes) -> list[Any]:
+def _read_chunk(decode: Any, data: bytes | bytearray) -> list[Any]:
     try:
         read: list[Any] = decode(data)
     except UNREADABLE as error:
