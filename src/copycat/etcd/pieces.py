@@ -7,7 +7,7 @@ sends.
 
 import asyncio
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from operator import attrgetter
 from typing import Any, Final
 from weakref import WeakValueDictionary
@@ -24,6 +24,14 @@ ITEM_BYTES: Final = 100
 """Counted for each item of a repeated field, besides its key and value."""
 
 _key: Final = attrgetter("key")
+
+
+def is_one_piece(message: Mapping[str, Any]) -> bool:
+    """Return whether there is nothing to divide, as in most responses: no transaction, and at most one item."""
+    for value in message.values():
+        if value.__class__ in (list, tuple) and len(value) > 1:
+            return False
+    return "responses" not in message
 
 
 def slices(items: Sequence[Any]) -> Iterator[Sequence[Any]]:
