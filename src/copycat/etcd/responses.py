@@ -249,8 +249,7 @@ class ResponseBudget:
         """
         if not self._omitted:
             response = read(request)
-            self.take(response.kvs)
-            return replace(response, kvs=()) if self._omitted else response
+            return response if self.take(response.kvs) is response.kvs else replace(response, kvs=())
         if self._sizes is None:
             self._sizes = _RangeSizes(self._keys)
         response, size = self._sizes.measure(request, read)
