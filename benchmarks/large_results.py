@@ -3,7 +3,7 @@
     python -m benchmarks.large_results [WORD]
 
 Each case starts a new cluster whose members may take 1 GiB, stores a few megabytes, and sends requests that ask for
-far more. WORD selects the cases that have it in their names. It needs Linux and uvicorn, and prints a Markdown table.
+far more. WORD selects the cases that have it in their names. It needs Linux, uvicorn and h2, and prints a table.
 """
 
 import argparse
@@ -11,22 +11,36 @@ import asyncio
 import json
 import logging
 import resource
+import socket
 import sys
 import time
 from base64 import b64encode
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
+from functools import partial
 from http.client import HTTPConnection
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+from h2.connection import H2Connection
+from h2.events import DataReceived, StreamEnded
+from h2.settings import SettingCodes
+
 from copycat.client import CopycatClient
 from copycat.collections import DistributedCache, DistributedMap
 from copycat.coordination import DistributedTopic
 from copycat.errors import CopycatError
-from copycat.etcd.messages import EVERYTHING, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
+from copycat.etcd.messages import (
+    EVERYTHING,
+    DeleteRangeRequest,
+    PutRequest,
+    RangeRequest,
+    SortOrder,
+    SortTarget,
+    TxnRequest,
+)
 from copycat.etcd.store import EtcdStore
 from copycat.resource import StateMachine, command
 from copycat.testing.processes import LOOPBACK, LocalCluster, free_ports
@@ -118,7 +132,14 @@ async def etcd_read(setting: Setting) -> Request:
 
 async def etcd_distinct(setting: Setting) -> Request:
     store = await filled_store(setting, 12_000, 1000)
-    request = ranges(lambda number: RangeRequest(b"%05d" % number, EVERYTHING), PutRequest(b"other"), parts=4)
+    request = ranges(lambda number: RangeRequest(b"%05d" % number, EVERYTHING), PutRequest(b"other"))
+    return lambda: store.txn(request)
+
+
+async def etcd_sorted(setting: Setting) -> Request:
+    store = await filled_store(setting, 12_000, 1000)
+    newest = partial(RangeRequest, limit=6000, sort_order=SortOrder.DESCEND, sort_target=SortTarget.MOD)
+    request = ranges(lambda number: newest(b"%05d" % number, EVERYTHING), PutRequest(b"other"), parts=4)
     return lambda: store.txn(request)
 
 
@@ -127,21 +148,48 @@ async def etcd_delete(setting: Setting) -> Request:
     return lambda: store.delete_range(DeleteRangeRequest(EVERYTHING, EVERYTHING, prev_kv=True))
 
 
-async def etcd_range(setting: Setting) -> Request:
-    await filled_store(setting, 100, len(VALUE))
+def read_json(port: int) -> int:
+    """Read every key as JSON, and return the size of the response."""
     every_key = b64encode(EVERYTHING).decode()
+    connection = HTTPConnection(LOOPBACK, port, timeout=TIMEOUT_S)
+    try:
+        connection.request("POST", "/v3/kv/range", json.dumps({"key": every_key, "range_end": every_key}))
+        return sum(map(len, iter(partial(connection.getresponse().read, MIB), b"")))
+    finally:
+        connection.close()
 
-    def post() -> None:
-        connection = HTTPConnection(LOOPBACK, setting.cluster.etcd_port, timeout=TIMEOUT_S)
-        try:
-            connection.request("POST", "/v3/kv/range", json.dumps({"key": every_key, "range_end": every_key}))
-            response = connection.getresponse()
-            if response.status != 200 or len(response.read()) < 100 * len(VALUE):
-                raise ConnectionError(f"status {response.status}")
-        finally:
-            connection.close()
 
-    return lambda: asyncio.to_thread(post)
+def read_grpc(port: int) -> int:
+    """Read every key by gRPC, and return the size of the response."""
+    h2 = H2Connection()
+    h2.initiate_connection()
+    h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 1 << 30})
+    h2.increment_flow_control_window(1 << 30)
+    headers = {":method": "POST", ":scheme": "http", ":authority": LOOPBACK, ":path": "/etcdserverpb.KV/Range"}
+    h2.send_headers(1, [*headers.items(), ("content-type", "application/grpc")])
+    h2.send_data(1, b"\0\0\0\0\6" + b"\x0a\1\0\x12\1\0", end_stream=True)  # key and range_end are EVERYTHING
+    size = 0
+    with socket.create_connection((LOOPBACK, port), timeout=TIMEOUT_S) as connection:
+        connection.sendall(h2.data_to_send())
+        while data := connection.recv(1 << 16):
+            for event in h2.receive_data(data):
+                if isinstance(event, DataReceived):
+                    size += len(event.data)
+                elif isinstance(event, StreamEnded):
+                    return size
+            connection.sendall(h2.data_to_send())
+    return size
+
+
+async def etcd_range(read: Callable[[int], int], clients: int, setting: Setting) -> Request:
+    await filled_store(setting, 200, len(VALUE))
+
+    async def read_all() -> None:
+        sizes = await asyncio.gather(*[asyncio.to_thread(read, setting.cluster.etcd_port) for _ in range(clients)])
+        if min(sizes) < 200 * len(VALUE):
+            raise ConnectionError(f"a response has only {min(sizes)} bytes")
+
+    return read_all
 
 
 async def large_map(client: CopycatClient) -> DistributedMap[str, bytes]:
@@ -167,7 +215,7 @@ async def command_batch(setting: Setting) -> Request:
 
 async def query_batch(setting: Setting) -> Request:
     values = await large_map(setting.client)
-    return lambda: all_of([values.entry("large") for _ in range(200)])
+    return lambda: all_of([values.entry("large") for _ in range(1024)])
 
 
 async def many_sessions(setting: Setting) -> Request:
@@ -207,11 +255,14 @@ CASES: dict[str, tuple[str, Callable[[Setting], Awaitable[Request]]]] = {
     "one `get`, for comparison": ("1 MB", idle),
     "etcd: a put and 4,032 ranges over one key": ("4 GB", etcd_write),
     "etcd: read-only, 4,032 ranges over 12,000 keys": ("48 GB", etcd_read),
-    "etcd: a put and 256 different ranges over 12,000 keys": ("3 GB", etcd_distinct),
+    "etcd: a put and 4,032 different ranges over 12,000 keys": ("40 GB", etcd_distinct),
+    "etcd: the same with 256 ranges that are sorted and limited": ("1.5 GB", etcd_sorted),
     "etcd: delete 100 MB with `prev_kv`": ("100 MB", etcd_delete),
-    "etcd: `kv/range` over 100 MB as JSON": ("100 MB", etcd_range),
+    "etcd: `kv/range` over 200 MB as JSON": ("200 MB", partial(etcd_range, read_json, 1)),
+    "etcd: `kv/range` over 200 MB as JSON, 5 at once": ("1 GB", partial(etcd_range, read_json, 5)),
+    "etcd: `kv/range` over 200 MB by gRPC, 5 at once": ("1 GB", partial(etcd_range, read_grpc, 5)),
     "1,024 `put_if_absent` in one batch": ("1 GB", command_batch),
-    "200 `entry` at once": ("200 MB", query_batch),
+    "1,024 `entry` at once": ("1 GB", query_batch),
     "40 sessions with 30 `put_if_absent` each": ("1.2 GB", many_sessions),
     "`get_many` of a full cache": ("60 MB", get_many),
     "your method returns one value 10,000 times": ("10 GB", own_machine),
