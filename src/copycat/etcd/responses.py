@@ -74,7 +74,7 @@ def _record_size(record: KeyValue) -> int:
 
 
 class Keys(Protocol):
-    """What a response needs of `KeySpace`."""
+    """The part of `KeySpace` that a response needs."""
 
     revision: int
 
