@@ -10,7 +10,6 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
-from random import Random
 
 import pytest
 
@@ -33,7 +32,7 @@ def report() -> Report:
 def ample(seed: int, **changes: float) -> Report:
     """A report of a seed in which enough happened."""
     facts = {"seconds": 65.0, "elections": 3, "invoked": 300, "ok": 280, **changes}
-    settings = Settings.draw(Random(f"{seed}/settings")).with_more_work(seed)
+    settings = Settings.of_seed(seed)
     report = Report(seed=seed, settings=settings, **facts)  # type: ignore[arg-type]  # numbers all
     report.actions = [Action(at=1.0, fault=name, arguments={}) for name in FAULTS]
     report.marks = Counter(MARKS)

@@ -125,7 +125,7 @@ def test_the_kustomization_of_the_pages_makes_three_members_and_then_five(tmp_pa
         (members,) = [each["value"] for each in container["env"] if each["name"] == "COPYCAT_MEMBERS"]
         assert file["spec"]["replicas"] == count
         assert members.split(",") == [f"copycat-{at}=copycat-{at}.copycat:5001" for at in range(count)]
-        assert container["image"] == "registry.example.com/copycat:0.9.0"
+        assert container["image"] == "registry.example.com/copycat:0.10.0"
         assert {"COPYCAT_ID", "COPYCAT_TLS", "COPYCAT_RENEW"} <= {each["name"] for each in container["env"]}
 
 
