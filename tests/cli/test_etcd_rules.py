@@ -14,7 +14,9 @@ from copycat.access import Right
 from copycat.cli.etcd import EtcdPort
 from copycat.etcd.messages import PutRequest
 from copycat.etcd.store import EtcdStore
-from copycat.raft.server.rules import RulesCheck
+from copycat.raft.core.config import NEVER
+from copycat.raft.server.incoming import Judge
+from copycat.raft.server.rules import RETRY_SECONDS, RulesCheck
 from copycat.testing.processes import free_ports
 from tests.certificates import Certificates
 from tests.cli.test_etcd import options
@@ -192,3 +194,36 @@ async def test_a_watch_outlasts_an_outage_and_ends_at_a_member_that_misses_a_rul
             await admin.access.revoke_certificate("eve", port.serial)
             await store.put(PutRequest(b"k", b"secret"))
             assert (await watch.next())["error"]["http_code"] in (403, 503)
+
+
+async def test_a_request_that_came_while_the_leader_was_silent_waits_for_the_election(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("copycat.cli.etcd.LEADER_SECONDS", 0.01)
+    async with serving() as port:
+        cluster = port.cluster
+        server = cluster.server("c")
+        assert server.driver is not None
+        leader = await cluster.elected()
+        server.driver.raft.excused_until = NEVER  # so that c follows its silent leader until the request has come
+        cluster.network.separate(["c"], ["a", "b"])
+        await wait_until(lambda: not server.judge.is_current)
+        writing = asyncio.create_task(port.status("kv/put", key=text("k")))
+        await wait_until(lambda: server.driver is not None and server.driver.requests.rules._answers)
+
+        cluster.network.break_links("c", leader)
+        await wait_until(lambda: not server.judge.has_leader)
+        await asyncio.sleep(2 * RETRY_SECONDS)
+        cluster.network.heal()
+        assert await writing == 200
+
+
+async def test_the_members_are_listed_while_the_leader_is_silent(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with serving() as port:
+        for module in ("cli.etcd", "etcd.session"):
+            monkeypatch.setattr(f"copycat.{module}.LEADER_SECONDS", 0.1)
+        server = port.cluster.server("c")
+        port.cluster.network.separate(["c"], ["a", "b"])
+        await wait_until(lambda: not server.judge.has_leader)
+        monkeypatch.setattr(Judge, "has_leader", True)  # as until the election timeout
+        assert await port.status("cluster/member/list") == 200

@@ -55,12 +55,15 @@ the leader runs 0.9 or earlier, a member must catch up on the data, too.
 | The status | Users see only id, role, term, leader, and why the member is not ready. |
 | Stale reads | Answered by rights that are as old as the data. |
 
-There are three limits:
+These are the limits:
 
 - Operators must see why a member is behind. It therefore shows its status by its old rules to `admin`, to members, and
   to callers without a certificate.
-- While no leader answers, a member shows its status and metrics by the rules that it knew last. After a restart it
-  knows no rules until it has reached a leader, even in a cluster that has never had permissions.
+- While no leader answers, a member shows its status and metrics by the rules that it knew last, and lists the members
+  to clients of etcd.
+- A restarted member without a leader shows its status and metrics by the rules in its snapshot, or by none. It is
+  unavailable instead if its log holds a later change of the mode or a later revocation, if it has never caught up since
+  it joined, or if it knows that it has lost data.
 - Where neither the member nor a client of etcd has a certificate, the very first administrative action of the cluster
   applies to that client up to two heartbeats late.
 
@@ -79,7 +82,8 @@ SITUATIONS: Final = {
     "full": "A member that ran out of disk space before the revocation",
     "spared": "A member that ran out of disk space after the revocation",
     "cut": "A member that has lost its leader after the revocation",
-    "restarted": "A member that was restarted after the revocation, and has found no leader",
+    "restarted": "A member that was restarted with the revocation in its log, and has found no leader",
+    "saved": "A member that was restarted with the revocation in its snapshot, and has found no leader",
 }
 PORTS: Final = ("member", "gRPC", "JSON", "metrics", "HTTP")
 ACTS: Final = ("read", "write", "watch", "status", "stale read", "scrape", "health")
@@ -208,7 +212,8 @@ async def look(folder: Path) -> Found:
     """Bring about each situation, and have both users call at every port."""
     certificates = Certificates(folder)
     files = {user: certificates.user(user) for user in USERS}
-    addresses = {name: f"{name}=127.0.0.1:{port}" for name, port in zip(["a", *SITUATIONS], free_ports(7), strict=True)}
+    names = ["a", *SITUATIONS]
+    addresses = {name: f"{name}=127.0.0.1:{port}" for name, port in zip(names, free_ports(len(names)), strict=True)}
     members: dict[str, Member] = {}
     found: Found = {}
 
@@ -234,7 +239,7 @@ async def look(folder: Path) -> Found:
             return member
 
         leader = await start("a")
-        learners = [await start(name) for name in ("catching", "full", "spared", "cut", "restarted")]
+        learners = [await start(name) for name in ("catching", "full", "spared", "cut", "restarted", "saved")]
         await asyncio.gather(*(each.open_etcd() for each in learners))
         silent = ends.enter_context(socket.socket())
         silent.bind(("127.0.0.1", 0))  # and does not listen
@@ -256,7 +261,8 @@ async def look(folder: Path) -> Found:
             await fill_disk(members["full"].server)
             gone = ssl._ssl._test_decode_cert(str(files["gone"]))  # type: ignore[attr-defined]  # CPython has it
             await admin.access.revoke_certificate("gone", str(gone["serialNumber"]))
-            await catch_up("spared", "cut", "restarted")
+            await catch_up("spared", "cut", "restarted", "saved")
+            await members["saved"].server.take_snapshot()
             await fill_disk(members["spared"].server)
             await admin.delete("map")  # which the members without space miss
             await admin.create("map", DistributedMap[str, int])
@@ -265,10 +271,12 @@ async def look(folder: Path) -> Found:
 
         await wait_until(lambda: members["cut"].server.judge.is_current)
         await members["restarted"].close()
+        await members["saved"].close()
         await leader.close()
         await start("restarted")
+        await start("saved")
         await wait_until(lambda: not members["cut"].server.judge.has_leader)
-        await ask_at("cut", "restarted")
+        await ask_at("cut", "restarted", "saved")
     return found
 
 

@@ -360,25 +360,32 @@ def test_an_echo_makes_knowledge_fresh_for_two_heartbeats() -> None:
     member = Member(blocks_of(1, 1), term=1)
     member.follow()
     assert (role_of(member).fresh_until, role_of(member).fresh_commit) == (0, 0)
-    member.hear("b", append_to(blocks_of(1), term=1, commit=1, echo_ms=0))
+    member.hear("b", append_to(blocks_of(1), term=1, commit=1, echo_ms=0, settled=True))
     assert (role_of(member).fresh_until, role_of(member).fresh_commit) == (0, 0)
-    member.hear("b", append_to(blocks_of(1), term=1, commit=2, echo_ms=START - 30))
+    member.hear("b", append_to(blocks_of(1), term=1, commit=2, echo_ms=START - 30, settled=True))
     assert (role_of(member).fresh_until, role_of(member).fresh_commit) == (START - 30 + 200, 2)
-    member.hear("b", append_to(blocks_of(1), term=1, commit=1, echo_ms=START - 50))
+    member.hear("b", append_to(blocks_of(1), term=1, commit=1, echo_ms=START - 50, settled=True))
     assert (role_of(member).fresh_until, role_of(member).fresh_commit) == (START - 30 + 200, 2)
+
+
+def test_a_leader_that_has_not_committed_in_its_term_makes_nothing_fresh() -> None:
+    member = Member(blocks_of(1), term=1)
+    member.follow()
+    member.hear("b", append_to(blocks_of(1), term=1, commit=0, echo_ms=START, settled=False))
+    assert role_of(member).fresh_until == 0
 
 
 def test_an_echo_of_a_clock_that_has_begun_anew_since_makes_nothing_fresh() -> None:
     member = Member(blocks_of(1), term=1)
     member.follow()
-    member.hear("b", append_to(blocks_of(1), term=1, commit=1, echo_ms=START + 1))
+    member.hear("b", append_to(blocks_of(1), term=1, commit=1, echo_ms=START + 1, settled=True))
     assert role_of(member).fresh_until == 0
 
 
 def test_a_request_that_is_refused_makes_nothing_fresh() -> None:
     member = Member(term=1)
     member.follow()
-    effects = member.hear("b", append_to(blocks_of(1, 1), term=1, commit=2, echo_ms=START))
+    effects = member.hear("b", append_to(blocks_of(1, 1), term=1, commit=2, echo_ms=START, settled=True))
     assert not any(isinstance(effect, Committed) for effect in effects)
     assert role_of(member).fresh_until == 0
 

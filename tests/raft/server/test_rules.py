@@ -5,6 +5,7 @@ Source: protocol §5.10.
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -15,15 +16,24 @@ from copycat.cli.administration import describe
 from copycat.client import CopycatClient
 from copycat.collections import DistributedMap
 from copycat.errors import ConfigurationError, HandshakeError, NoLeaderError
+from copycat.io.http import HttpError
+from copycat.io.transport.transport import Principal, Role
+from copycat.raft.core import follower
+from copycat.raft.core.raft import Raft
 from copycat.raft.inquiry import ask_status, change_members
 from copycat.raft.machine import access as access_module
 from copycat.raft.machine.access import AccessMachine
 from copycat.raft.machine.sessions import Sessions
 from copycat.raft.protocol.levels import Level
-from copycat.raft.protocol.members import Change, ChangeRequest
+from copycat.raft.protocol.members import Change, ChangeRequest, Member
+from copycat.raft.protocol.messages import Append
 from copycat.raft.protocol.rights import Act, Caller
+from copycat.raft.protocol.wire import Tag
 from copycat.raft.server.clients import ClientRequests
+from copycat.raft.server.driver import Driver
 from copycat.raft.server.reads import WaitingQuery
+from copycat.raft.server.server import RaftServer
+from copycat.web.application import WatchedServer
 from tests.io.transport.support import wait_until
 from tests.raft.server.behind import fill_disk, stop_applying
 from tests.raft.server.test_access import access_of, call_as
@@ -47,6 +57,14 @@ async def status_at(cluster: ClusterOfUsers, member: str, user: str) -> dict[str
         return await ask_status(transport, cluster.members[member].endpoint, 60)
     finally:
         await transport.close()
+
+
+async def join_learner(cluster: ClusterOfUsers) -> None:
+    """Add member b, without a vote, to a cluster of one."""
+    learner = cluster.members["b"] = Member("b", "127.0.0.1", 5002)
+    cluster.network.names[learner.endpoint] = "b"
+    cluster.fatal["b"] = []
+    await cluster.start("b", join=True, vote=False)
 
 
 # -- knowing the rules -------------------------------------------------------------------------------------------------
@@ -89,6 +107,20 @@ async def test_the_answer_of_an_earlier_release_confirms_the_rules_of_a_member_t
     assert not await server.judge.confirm_rules(0.1, 60)
 
 
+async def test_a_leader_that_holds_the_level_back_is_still_asked_for_the_rules(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with ClusterOfUsers(1, faulty=True) as cluster:
+        admin = await cluster.user("admin")
+        await admin.access.revoke_certificate("eve", "bad")
+        await admin.close()
+        await cluster.stop()
+        await cluster.start(level_max=1)  # as before an upgrade
+        apply = Driver._apply
+        monkeypatch.setattr(Driver, "_apply", lambda it, now: apply(it, now) if it.raft.member_id == "a" else None)
+        await join_learner(cluster)
+        stop_applying(cluster.server("b"))
+        assert not await cluster.server("b").judge.confirm_rules(0.1, 60)
+
+
 async def test_a_leader_that_is_cut_off_does_not_confirm_its_own_rules(cluster: ClusterOfUsers) -> None:
     leader = await cluster.elected()
     assert await cluster.server(leader).judge.confirm_rules(60, 60)
@@ -104,6 +136,125 @@ def test_a_change_of_the_rules_still_counts_when_its_act_is_forgotten(monkeypatc
     for index in range(11, 16):
         access.act(index, Act.END_SESSION, ADMIN, [index])
         assert access.rules_index >= 10
+
+
+# -- a restart without a leader ----------------------------------------------------------------------------------------
+
+
+async def restart_alone(cluster: ClusterOfUsers, name: str = "a", **options: Any) -> RaftServer:
+    """Stop all members, and start one."""
+    await cluster.stop(*cluster.others(await cluster.elected()))
+    await cluster.stop()
+    server = cluster.new_server(name, **options)
+    with pytest.raises(NoLeaderError):
+        await server.open(timeout=0)
+    return server
+
+
+async def scrape(server: RaftServer, user: str, serial: str = "01") -> int:
+    """Return the status with which `--metrics` answers this user."""
+    try:
+        await WatchedServer(server).require_right(Principal(Role.USER, user, serial))
+    except HttpError as error:
+        return error.status
+    return 200
+
+
+@pytest.mark.parametrize("has_grant", [False, True])
+async def test_without_permissions_a_restarted_member_shows_that_it_has_no_leader(
+    has_grant: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("copycat.raft.server.rules.SEARCH_BYTES", 1)
+    monkeypatch.setattr("copycat.raft.server.incoming.RULES_ANSWER_SECONDS", 60)
+    async with ClusterOfUsers(faulty=True) as cluster:
+        admin = await cluster.user("admin")
+        if has_grant:
+            await admin.access.grant("prometheus", "", Right.METRICS)
+        await admin.create("users", DistributedMap[str, int])
+        await admin.close()
+        await cluster.level()
+        assert "members" in await status_at(cluster, (await restart_alone(cluster)).member.id, "ann")
+        assert await scrape(cluster.server("a"), "prometheus") == 200
+
+
+@pytest.mark.parametrize(("has_snapshot", "statuses"), [(False, [503, 503]), (True, [200, 403])])
+async def test_a_restarted_member_judges_by_its_state_unless_its_log_holds_a_later_restriction(
+    has_snapshot: bool, statuses: list[int]
+) -> None:
+    async with ClusterOfUsers(faulty=True) as cluster:
+        admin = await cluster.user("admin")
+        await admin.access.revoke_certificate("eve", "bad")
+        await cluster.level()
+        if has_snapshot:
+            await cluster.server("a").take_snapshot()
+        await admin.close()
+        server = await restart_alone(cluster)
+        assert [await scrape(server, "ann"), await scrape(server, "eve", "bad")] == statuses
+        assert ("members" in await status_at(cluster, "a", "ann")) == has_snapshot
+
+
+async def test_a_restarted_member_is_unavailable_while_its_log_holds_a_removal_that_takes_rights_away() -> None:
+    async with ClusterOfUsers(4, faulty=True) as cluster:
+        admin = await cluster.user("admin")
+        await admin.access.set_mode("watch")
+        await admin.close()
+        await cluster.stop("d")
+        await cluster.level()
+        await cluster.server("a").take_snapshot()
+        addresses = [cluster.members[name].endpoint for name in "abc"]
+        await change_members(cluster.transports["a"], addresses, ChangeRequest(Change.REMOVE, "d"), 60)
+        await cluster.level()
+        assert await scrape(await restart_alone(cluster), "ann") == 503
+
+
+async def test_a_restarted_member_that_is_known_to_have_lost_data_is_unavailable() -> None:
+    async with ClusterOfUsers(faulty=True) as cluster:
+        await cluster.level()
+        server = await restart_alone(cluster)
+        assert await scrape(server, "ann") == 200
+        assert server.driver is not None
+        server.driver.outdated(server.driver.raft.term)
+        await wait_until(lambda: server.status().role == "passive")
+        assert await scrape(server, "ann") == 503
+
+
+@pytest.mark.parametrize(("has_caught_up", "status"), [(False, 503), (True, 200)])
+async def test_a_restarted_learner_is_unavailable_unless_it_has_caught_up_since_it_joined(
+    has_caught_up: bool, status: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def store_only_the_first_entry(raft: Raft, request: Append) -> int | None:
+        if raft.member_id == "b":
+            request.blocks = [block for block in request.blocks if block.first_index == 1]
+        return accept(raft, request)
+
+    accept = follower.accept
+    if not has_caught_up:
+        monkeypatch.setattr(follower, "accept", store_only_the_first_entry)
+    async with ClusterOfUsers(1, faulty=True) as cluster:
+        await join_learner(cluster)
+        await wait_until(lambda: cluster.applied("b") >= (cluster.applied("a") if has_caught_up else 1))
+        assert await scrape(await restart_alone(cluster, "b", join=True, vote=False), "ann") == status
+
+
+async def test_a_leader_that_has_committed_nothing_yet_does_not_make_a_restarted_follower_current(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with ClusterOfUsers(faulty=True) as cluster:
+        admin = await cluster.user("admin")
+        await admin.access.revoke_certificate("eve", "bad")
+        await admin.close()
+        await cluster.level()
+        await cluster.stop(*cluster.others(await cluster.elected()))
+        await cluster.stop()
+        monkeypatch.setattr(Raft, "commit", lambda *_: None)  # as while the followers' disks are slow or full
+        for name in cluster.members:
+            with suppress(NoLeaderError):
+                await cluster.new_server(name).open(timeout=0)
+        await wait_until(lambda: any(each.judge.has_leader for each in cluster.servers.values()))
+        server = next(each for each in cluster.servers.values() if each.judge.has_leader)
+        appends = cluster.network.sent(Tag.APPEND, target=server.member.id)
+        await wait_until(lambda: cluster.network.sent(Tag.APPEND, target=server.member.id) > appends + 3)
+        assert await scrape(server, "eve", "bad") == 503
 
 
 # -- the member's own port ---------------------------------------------------------------------------------------------

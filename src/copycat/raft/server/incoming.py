@@ -118,15 +118,23 @@ class Judge:
         return await driver.requests.rules.confirm(wait_seconds, answer_seconds)
 
     async def refresh_rules(self) -> None:
-        """Bring `knows_rules` up to date, if a leader can be reached and answers promptly."""
-        if self.should_refresh_rules:
+        """Bring `knows_rules` up to date, as far as that is possible promptly."""
+        driver = self._server.driver
+        if driver is None or not self.should_refresh_rules:
+            return
+        if self.has_leader:
             with suppress(NoLeaderError):
                 await self.confirm_rules(RULES_APPLY_SECONDS, RULES_ANSWER_SECONDS)
+        else:
+            await driver.requests.rules.search_log(RULES_ANSWER_SECONDS)
 
     @property
     def should_refresh_rules(self) -> bool:
-        """Whether this member may lack a change of the rules, and has a leader to ask."""
-        return not self.is_current and self.has_leader
+        """Whether this member may lack a change of the rules, and has a leader to ask or a log to search."""
+        driver = self._server.driver
+        if driver is None or self.is_current:
+            return False
+        return self.has_leader or (driver.requests.rules.relies_on_log and not driver.requests.rules.are_stored)
 
     @property
     def has_leader(self) -> bool:
@@ -138,10 +146,14 @@ class Judge:
     def knows_rules(self) -> bool:
         """Whether this member may decide who sees its status and metrics.
 
-        These are needed most during an outage, so a member that has lost its leader keeps the rules that it knew last.
+        These are needed most during an outage, so a member that has lost its leader keeps the rules that it knew last,
+        also across a restart.
         """
         driver = self._server.driver
-        return driver is not None and driver.requests.rules.are_known
+        if driver is None:
+            return False
+        rules = driver.requests.rules
+        return rules.are_known or (not self.has_leader and rules.are_stored)
 
     def is_unsecured(self, principal: Principal | None) -> bool:
         """Whether neither this member nor the caller has a certificate, and this member knows of no rules."""
