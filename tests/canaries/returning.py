@@ -86,8 +86,8 @@ RETURNING = (
         also=Canary(
             name="A clock reading may be of a time that has not come",
             module="copycat.raft.core.follower",
-            before="if 0 < request.echo_ms <= raft.now:  # else it is of a clock that has begun anew",
-            after="if request.echo_ms > 0:",
+            before="if request.settled and 0 < request.echo_ms <= raft.now:  # a later echo predates a reboot",
+            after="if request.settled and request.echo_ms > 0:",
             danger="a follower takes what it knows for news",
             judges=("13",),
         ),

@@ -59,17 +59,17 @@ class Port:
         self.cluster = cluster
         (self._number,) = free_ports(1)
         flags = ["--etcd", f"127.0.0.1:{self._number}"]
-        self._tls = None
+        self.tls = None
         if folder is not None:
-            certificates = Certificates(folder)
+            certificates = self.certificates = Certificates(folder)
             flags += ["--etcd-tls", str(certificates.member("c", host="127.0.0.1"))]
             file = certificates.user("eve")
-            self._tls = certificates.context(file)
+            self.tls = certificates.context(file)
             self.serial = f"{load_pem_x509_certificate(file.read_bytes()).serial_number:x}"
         self.gateway = EtcdPort(options(*flags))
 
     async def stream(self, call: str, **message: Any) -> Stream:
-        reader, writer = await asyncio.open_connection("127.0.0.1", self._number, ssl=self._tls)
+        reader, writer = await asyncio.open_connection("127.0.0.1", self._number, ssl=self.tls)
         writer.write(f"POST /v3/{call} HTTP/1.1\r\nhost: localhost\r\ntransfer-encoding: chunked\r\n\r\n".encode())
         stream = Stream(reader, writer)
         if message:
@@ -227,3 +227,24 @@ async def test_the_members_are_listed_while_the_leader_is_silent(monkeypatch: py
         await wait_until(lambda: not server.judge.has_leader)
         monkeypatch.setattr(Judge, "has_leader", True)  # as until the election timeout
         assert await port.status("cluster/member/list") == 200
+
+
+async def test_the_first_request_of_a_certificate_does_not_end_the_session_that_another_is_about_to_use(
+    tmp_path: Path,
+) -> None:
+    async with serving(tmp_path) as port:
+        with closing(await port.stream("kv/put")) as first:
+            await wait_until(lambda: port.gateway._callers)
+            eve = port.tls
+            port.tls = port.certificates.context(port.certificates.user("ann"))
+            assert await port.statuses() == {200}
+            first.send(key=text("k"))
+            first.end()
+            assert await first.status() == 200
+        await port.cluster.level()
+        sessions = port.cluster.status("c").sessions
+
+        port.tls = eve
+        assert await port.statuses() == {200}
+        await port.cluster.level()
+        assert port.cluster.status("c").sessions == sessions

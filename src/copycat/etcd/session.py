@@ -198,7 +198,7 @@ class CallerSession(StoreSession):
         self._gateway = gateway
         self._beginning = asyncio.Lock()
         self._seen: EtcdStore | None = None  # the gateway's, of which this one's was made; None before it begins
-        self.used_at = 0.0  # by the loop's clock
+        self.used_at = asyncio.get_running_loop().time()  # the request for which it is made may not have begun yet
 
     async def open(self, urls: Sequence[str] = ()) -> EtcdStore:
         """Begin the session. Raises as `Copycat.open` does."""
