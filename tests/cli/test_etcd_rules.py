@@ -14,7 +14,9 @@ from copycat.access import Right
 from copycat.cli.etcd import EtcdPort
 from copycat.etcd.messages import PutRequest
 from copycat.etcd.store import EtcdStore
-from copycat.raft.server.rules import RulesCheck
+from copycat.raft.core.config import NEVER
+from copycat.raft.server.incoming import Judge
+from copycat.raft.server.rules import RETRY_SECONDS, RulesCheck
 from copycat.testing.processes import free_ports
 from tests.certificates import Certificates
 from tests.cli.test_etcd import options
@@ -57,17 +59,17 @@ class Port:
         self.cluster = cluster
         (self._number,) = free_ports(1)
         flags = ["--etcd", f"127.0.0.1:{self._number}"]
-        self._tls = None
+        self.tls = None
         if folder is not None:
-            certificates = Certificates(folder)
+            certificates = self.certificates = Certificates(folder)
             flags += ["--etcd-tls", str(certificates.member("c", host="127.0.0.1"))]
             file = certificates.user("eve")
-            self._tls = certificates.context(file)
+            self.tls = certificates.context(file)
             self.serial = f"{load_pem_x509_certificate(file.read_bytes()).serial_number:x}"
         self.gateway = EtcdPort(options(*flags))
 
     async def stream(self, call: str, **message: Any) -> Stream:
-        reader, writer = await asyncio.open_connection("127.0.0.1", self._number, ssl=self._tls)
+        reader, writer = await asyncio.open_connection("127.0.0.1", self._number, ssl=self.tls)
         writer.write(f"POST /v3/{call} HTTP/1.1\r\nhost: localhost\r\ntransfer-encoding: chunked\r\n\r\n".encode())
         stream = Stream(reader, writer)
         if message:
@@ -192,3 +194,57 @@ async def test_a_watch_outlasts_an_outage_and_ends_at_a_member_that_misses_a_rul
             await admin.access.revoke_certificate("eve", port.serial)
             await store.put(PutRequest(b"k", b"secret"))
             assert (await watch.next())["error"]["http_code"] in (403, 503)
+
+
+async def test_a_request_that_came_while_the_leader_was_silent_waits_for_the_election(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("copycat.cli.etcd.LEADER_SECONDS", 0.01)
+    async with serving() as port:
+        cluster = port.cluster
+        server = cluster.server("c")
+        assert server.driver is not None
+        leader = await cluster.elected()
+        server.driver.raft.excused_until = NEVER  # so that c follows its silent leader until the request has come
+        cluster.network.separate(["c"], ["a", "b"])
+        await wait_until(lambda: not server.judge.is_current)
+        writing = asyncio.create_task(port.status("kv/put", key=text("k")))
+        await wait_until(lambda: server.driver is not None and server.driver.requests.rules._answers)
+
+        cluster.network.break_links("c", leader)
+        await wait_until(lambda: not server.judge.has_leader)
+        await asyncio.sleep(2 * RETRY_SECONDS)
+        cluster.network.heal()
+        assert await writing == 200
+
+
+async def test_the_members_are_listed_while_the_leader_is_silent(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with serving() as port:
+        for module in ("cli.etcd", "etcd.session"):
+            monkeypatch.setattr(f"copycat.{module}.LEADER_SECONDS", 0.1)
+        server = port.cluster.server("c")
+        port.cluster.network.separate(["c"], ["a", "b"])
+        await wait_until(lambda: not server.judge.has_leader)
+        monkeypatch.setattr(Judge, "has_leader", True)  # as until the election timeout
+        assert await port.status("cluster/member/list") == 200
+
+
+async def test_the_first_request_of_a_certificate_does_not_end_the_session_that_another_is_about_to_use(
+    tmp_path: Path,
+) -> None:
+    async with serving(tmp_path) as port:
+        with closing(await port.stream("kv/put")) as first:
+            await wait_until(lambda: port.gateway._callers)
+            eve = port.tls
+            port.tls = port.certificates.context(port.certificates.user("ann"))
+            assert await port.statuses() == {200}
+            first.send(key=text("k"))
+            first.end()
+            assert await first.status() == 200
+        await port.cluster.level()
+        sessions = port.cluster.status("c").sessions
+
+        port.tls = eve
+        assert await port.statuses() == {200}
+        await port.cluster.level()
+        assert port.cluster.status("c").sessions == sessions
