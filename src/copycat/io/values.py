@@ -10,6 +10,7 @@ import builtins
 import dataclasses
 import enum
 import logging
+import sys
 import threading
 from collections.abc import Callable, Collection
 from datetime import date, datetime, time, timedelta
@@ -445,7 +446,8 @@ class ValueEncoding:
 
     def decode(self, data: bytes | bytearray | memoryview) -> Any:
         """The value `data` encodes, as the built-in or registered type it was. Raises: DecodeError."""
-        data = bytes(data)
+        if data.__class__ is not bytes:
+            data = _as_bytes(data)
         if data and data[0] in CONTAINER_HEADS and is_deeper(data, self._serializer.max_depth):
             raise DecodeError(f"a value nested deeper than {self._serializer.max_depth}")
         return self.decode_trusted(data)
@@ -549,6 +551,20 @@ class ValueEncoding:
         if reader.remaining:
             raise DecodeError(f"{reader.remaining} bytes too many for {type_name(kind)}")
         return value
+
+
+def _as_bytes(data: Any) -> bytes:
+    """Return `bytes(data)`, without allocating the zero bytes that it would make of a number.
+
+    A client can put a number into the log in the place of a command's arguments, and a MemoryError would halt every
+    member. The error here is the one that decoding those zero bytes gives, so all releases have the same result.
+
+    Raises:
+        DecodeError: `data` is a number of bytes that cannot be a value.
+    """
+    if data.__class__ is int and 1 < data <= sys.maxsize - sys.getsizeof(b""):
+        raise DecodeError(f"{data} bytes are not a value: MessagePack data is malformed: trailing characters (byte 1)")
+    return bytes(data)
 
 
 def _as_array(data: bytes) -> bytes:

@@ -10,17 +10,24 @@ from typing import Any, ClassVar
 
 import pytest
 
-from copycat.errors import ApplicationError, ConfigurationError, StorageError
+from copycat.errors import ApplicationError, ConfigurationError, DecodeError, StorageError
+from copycat.io.serializer import Serializer
 from copycat.io.transport.transport import Transport
 from copycat.raft.client.backup import fetch_backup
 from copycat.raft.inquiry import administer, change_members
+from copycat.raft.machine.executor import Results
+from copycat.raft.protocol.entries import ItemKind, pack_types
 from copycat.raft.protocol.members import Change, ChangeRequest, Configuration
 from copycat.raft.protocol.rights import Act
 from copycat.raft.protocol.status import AccessRequest
-from copycat.raft.protocol.wire import HEADER_BATCH, Tag, encode_msgpack
+from copycat.raft.protocol.wire import HEADER_BATCH, Tag, decode_results, encode_msgpack
 from copycat.raft.server import driver
 from copycat.raft.server.membership import changed
 from copycat.resource import StateMachine, command, query
+from copycat.resource.loading import machines_of
+from copycat.resource.operations import CATALOG, CREATE
+from copycat.testing.local import ResourceReplica
+from copycat.testing.replicas import ReplicatedLog
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from copycat.testing.simulator.disk import FaultyDisk
 from tests.raft.server.caller import batch, call
@@ -188,3 +195,30 @@ async def test_a_malformed_command_in_a_slow_block_halts_no_member(
         await cluster.level()
 
         assert not any(cluster.fatal.values())
+
+
+@pytest.mark.parametrize("number", [1 << 40, 1 << 62])
+def test_a_number_in_the_place_of_the_arguments_of_a_command_is_not_allocated(number: int) -> None:
+    log = ReplicatedLog(lambda: ResourceReplica(machines_of([Fragile]), {}), count=1)
+    session = log.register()
+    log.append(ItemKind.TYPES, 0, 0, 0, 1, pack_types([("test.fragile", 1)]))
+    create = [CATALOG, 0, CREATE, "fragile", "test.fragile", 1, 1]
+    log.append(ItemKind.COMMANDS, session, 1, 0, 1, encode_msgpack([create]))
+    (host,) = [each for each in log.replicas[0].executor.machines.hosts.values() if each.path == "fragile"]
+    (spoil,) = host.table.commands
+
+    outcome = log.append(ItemKind.COMMANDS, session, 2, 0, 1, encode_msgpack([[host.target, 0, spoil, number]]))
+
+    assert isinstance(outcome, Results)
+    (failure,) = decode_results(outcome.data)
+    assert f"{number} bytes are not a value" in failure.message
+
+
+@pytest.mark.parametrize("number", [2, 1000])
+def test_a_number_is_refused_in_the_words_of_earlier_releases_which_decoded_so_many_zero_bytes(number: Any) -> None:
+    with pytest.raises(DecodeError) as of_zeros:
+        Serializer().decode_value(bytes(number))
+    with pytest.raises(DecodeError) as of_number:
+        Serializer().decode_value(number)
+
+    assert str(of_number.value) == str(of_zeros.value)
