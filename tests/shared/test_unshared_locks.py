@@ -2,6 +2,7 @@
 
 import asyncio
 import fcntl
+import os
 import threading
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
@@ -121,3 +122,30 @@ def test_a_local_file_system_needs_no_wait_and_no_thread(tmp_path: Path, monkeyp
 
     assert "copycat-lock" not in [thread.name for thread in threading.enumerate()]
     storage.close()
+
+
+def test_a_newcomer_that_writes_during_a_check_does_not_displace_the_first(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Locks work within this host, as on NFS with `nolock`, so the first process cannot lock its own file again."""
+    monkeypatch.setattr(locks, "doubtful_file_system", lambda _path: None)  # no thread: the test makes the checks
+    storage = Storage(tmp_path)
+    storage.lock()
+    text = (tmp_path / "lock").read_text()
+    for _ in range(locks.LOOKS_OF_A_NEWCOMER):
+        storage.check_place()
+    newcomer = "pid 1 (far)\n"
+    read = locks.FileLock.read
+
+    def truncate_and_read(file: locks.FileLock) -> str:
+        os.truncate(tmp_path / "lock", len(newcomer))
+        return read(file)
+
+    (tmp_path / "lock").write_text(newcomer + text[len(newcomer) :])
+    monkeypatch.setattr(locks.FileLock, "read", truncate_and_read)
+    try:
+        storage.check_place()
+    finally:
+        storage.close()
+
+    assert (tmp_path / "lock").read_text() == text

@@ -513,11 +513,18 @@ class PlaceLock:
         said, file = self._said_there(), self._file
         if said == self._text:
             self._looks += 1
-        elif file is not None and said == file.read():
+        elif file is not None and said is not None and self._is_same_file(file, said):
             self._object(file, said)
         elif file is not None:
             self._file = self._lock_file()
             file.close()
+
+    def _is_same_file(self, file: FileLock, said: str) -> bool:
+        """Whether the lock file, which has just said this, is still the open `file`.
+
+        The texts of the two also differ if a newcomer has written between the reads. Then the lock file has changed.
+        """
+        return said == file.read() or self._said_there() not in (said, None)
 
     def _object(self, file: FileLock, said: str) -> None:
         """Object to another process that has locked the same file, or give up.
