@@ -8,7 +8,8 @@ import asyncio
 import pytest
 
 from copycat.errors import ForeignDirectoryError
-from copycat.raft.protocol.members import Change
+from copycat.raft.inquiry import change_members
+from copycat.raft.protocol.members import Change, ChangeRequest
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from tests.raft.server.test_membership import Growing
 
@@ -216,3 +217,41 @@ async def test_a_member_starts_although_another_cluster_has_the_address_by_which
         server = await cluster.new_server("d", members=[founder, joiner], join=True).open()
 
         assert server.status().cluster_id == cluster.status("b").cluster_id
+
+
+def test_a_member_that_is_removed_before_it_learns_of_its_admission_ends() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        await cluster.elected()
+        mend = cluster.partition(["d"], "abc", refusing=True)
+        cluster.join("d")
+        await asyncio.sleep(1)
+        server = cluster.nodes["d"].server
+        assert server is not None
+        await cluster.client("client")
+        addresses = [member.endpoint for member in cluster.members]
+        admission = ChangeRequest.to_add(server.member, server.identity.incarnation, server.identity.levels)
+        for asked in (admission, ChangeRequest(Change.REMOVE, "d")):
+            await change_members(cluster._transports["client"], addresses, asked, 10)
+        await asyncio.sleep(1)
+
+        mend()
+        await asyncio.sleep(3)
+
+        assert "d was removed before it had finished joining" in str(server.failure)
+
+    simulate(scenario)
+
+
+def test_older_copies_that_work_refuse_a_single_newer_member_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    """They cannot tell it from a stray. Had it called before they had a leader, they would have believed it."""
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        await fork(cluster, "d")
+
+        cluster.start("d")
+        await asyncio.sleep(10)
+
+        assert_works(cluster, "abc")
+        assert sum(each.startswith("a stray member is refused: d is not among") for each in caplog.messages) == 3
+
+    simulate(scenario, options=UNOBSERVED)

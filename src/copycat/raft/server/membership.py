@@ -10,7 +10,7 @@ from functools import partial
 
 from msgspec import Struct
 
-from copycat.errors import ConfigurationError, CopycatError, ForeignDirectoryError, HandshakeError
+from copycat.errors import NOT_ALLOWED, ConfigurationError, CopycatError, ForeignDirectoryError, HandshakeError
 from copycat.io.transport.transport import Transport
 from copycat.raft.core.events import ChangeProposed, Event, TransferRequested
 from copycat.raft.core.leader import Leader
@@ -30,6 +30,7 @@ from copycat.raft.protocol.members import (
     decode_hello,
     encode_hello,
 )
+from copycat.raft.protocol.rights import MEMBER_PREFIX
 from copycat.raft.protocol.wire import HEADER_CHANGE, Tag, encode_msgpack, unpack
 from copycat.raft.server.connections import Origin, Peers
 from copycat.raft.server.directory import Directory
@@ -168,7 +169,14 @@ class OwnMembership:
         return await change_members(self._transport, addresses, asked, timeout, self._delayed)
 
     def _delayed(self, why: str) -> None:
+        """Note why a request is not done yet. Raises ConfigurationError if this member was removed while it joined."""
         self._identity.delay = why
+        # Servers refuse the certificate of a removed member, so its request never gets the leader's final answer.
+        if self._identity.joins and f"{NOT_ALLOWED}{MEMBER_PREFIX}{self._own_id} has left the cluster" in why:
+            raise ConfigurationError(
+                f"{self._own_id} was removed before it had finished joining: join under another id, with an empty "
+                "directory"
+            )
 
     # -- what the log says -------------------------------------------------------------------------------------------
 
