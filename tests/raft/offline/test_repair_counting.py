@@ -213,3 +213,33 @@ async def test_a_restored_directory_is_not_mixed_with_those_of_the_old_cluster(t
     with pytest.raises(ConfigurationError, match="new-c was restored from a backup for another cluster"):
         judged(tmp_path, "a", "b", "new-c")
     assert losses(tmp_path, "new-a", "new-b") == ""
+
+
+def test_a_learner_shows_that_a_copy_is_from_when_the_member_was_alone(tmp_path: Path) -> None:
+    (tmp_path / "alone").mkdir()
+    play(lambda cluster: join(cluster, "b", vote=False), 1, tmp_path)
+    play(lambda cluster: restart(cluster, "a", 3), 1, tmp_path / "alone")  # the same seed gives the same cluster
+
+    assert judged(tmp_path, "alone/a", "b").best.member == "b"
+    assert "it is an older copy, from before b joined" in losses(tmp_path, "alone/a", "b")
+
+
+@pytest.mark.parametrize("writes", [1, 30], ids=["shorter", "longer"])
+def test_writes_of_the_only_voter_are_reported_as_lost_if_its_copy_has_a_higher_term(
+    tmp_path: Path, writes: int
+) -> None:
+    async def write(cluster: SimulatedCluster) -> None:
+        values = await numbers(cluster, "writer")
+        for number in range(writes):
+            await values.put("x", number)
+
+    async def continue_copy(cluster: SimulatedCluster) -> None:
+        store(tmp_path / "unused", cluster.nodes["a"].copy())
+        await restart(cluster, "a", 9)
+
+    (tmp_path / "copy").mkdir()
+    play(write, 1, tmp_path)
+    play(continue_copy, 1, tmp_path / "copy")
+
+    assert "has entries that" in losses(tmp_path, "a", "copy/a")
+    assert losses(tmp_path, "unused", "a") == losses(tmp_path, "unused", "copy/a") == ""

@@ -167,3 +167,50 @@ def test_a_full_history_keeps_its_oldest_and_its_newest_starts() -> None:
         history = append_start(history, MemberStart(number, b""), 4)
 
     assert [start.number for start in history] == [1, 2, 8, 9]
+
+
+@pytest.mark.parametrize("starts", [0, 4])
+def test_a_learner_reveals_a_copy_from_when_its_leader_was_the_only_member(starts: int) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        await cluster.elected()
+        files = cluster.nodes["a"].copy()
+        cluster.join("b", vote=False)
+        await asyncio.sleep(3)
+        await restart(cluster, "a")
+        cluster.crash("b")
+        cluster.put_back("a", files)
+        await restart(cluster, "a", starts + 1)
+
+        cluster.start("b")
+        await asyncio.sleep(3)
+
+        assert "an older copy, from before b joined" in str(cluster.nodes["a"].failure)
+        cluster.problems.clear()
+
+    simulate(scenario, members=1, options={"observer": None})
+
+
+def test_a_copy_keeps_its_history_for_a_member_that_has_joined_since(caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        await cluster.elected()
+        cluster.crash("b")
+        files = cluster.nodes["b"].copy()
+        await cluster.elected()
+        cluster.join("d", vote=False)
+        await asyncio.sleep(3)
+        cluster.crash("a", "c")
+        await restart(cluster, "b")
+        await asyncio.sleep(2)  # only d knows of this start
+        cluster.crash("d")
+        cluster.put_back("b", files)
+        fail_to_start(cluster, "b", 2)
+        cluster.start("a", "b", "c")
+        await asyncio.sleep(3)
+        assert warned(caplog) == []
+
+        cluster.start("d")
+        await asyncio.sleep(3)
+
+        assert warned(caplog) == ["b"]
+
+    simulate(scenario, options={"observer": None})

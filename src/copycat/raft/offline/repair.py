@@ -109,6 +109,12 @@ def survey(disk: Disk, inspections: Sequence[Inspection]) -> Salvage:
         for each in outgrown
         if _reach(each) > _reach(furthest)
     ]
+    forks += [
+        f"{each.found.where}: it was the only voter, and has entries that {furthest.found.where} lacks: one of the two "
+        "has continued from an older copy. These entries are not taken; to take them, name this directory alone"
+        for each in current
+        if _has_forked_alone(disk, each, furthest)
+    ]
     losses = _losses(best, furthest.configuration, candidates, inspections, hellos)
     return Salvage(best=best, losses=_doubts(best, furthest) + forks + losses + useless)
 
@@ -300,6 +306,17 @@ def _why_outgrown(candidate: RepairCandidate, hellos: Sequence[Hello]) -> str | 
         except ForeignDirectoryError:
             return f"it is an older copy, from before {hello.member_id} joined"
     return None
+
+
+def _has_forked_alone(disk: Disk, candidate: RepairCandidate, furthest: RepairCandidate) -> bool:
+    """Whether this is a directory of an only voter, which commits all that it writes, and `furthest` lacks its end."""
+    if candidate is furthest or [each.id for each in candidate.configuration.active_members] != [candidate.member]:
+        return False
+    end = candidate.end
+    return end.index > furthest.end.index or any(
+        block.first_index <= end.index <= block.last_index and (block.term, block.chain) != (end.term, end.chain)
+        for block in blocks_of(disk, furthest.found, furthest.found.first_index)
+    )
 
 
 def _why_not_counted(candidate: RepairCandidate, configuration: Configuration, hellos: Sequence[Hello]) -> str | None:

@@ -305,7 +305,9 @@ class Identity(Struct, kw_only=True):
         conflicting = tuple(start for start in self.earlier_starts.pop(sender, ()) if start.conflicts_with(history))
         if conflicting:
             self.earlier_starts[sender] = conflicting
-        if hello.lives.get(own) == self.starts.get(own) and self.forgotten_start(hello) is None:
+        # A member that has joined since this directory was copied may be the only one that knows the original's start.
+        knows_no_other = set(hello.members) <= set(self.ids)
+        if knows_no_other and hello.lives.get(own) == self.starts.get(own) and self.forgotten_start(hello) is None:
             self.start_known_by.add(sender)
         if self.start_known_by >= set(self.ids) - {own}:
             self.earlier_starts.pop(own, None)
@@ -432,10 +434,13 @@ class Identity(Struct, kw_only=True):
         """Make sure that this directory is no copy from before the sender joined, which has led by its old list since.
 
         A member gets a vote only once its joining is committed. So the only voter knows every other voter, as a member
-        or as a removed one, and so does a leader of a term as late as theirs. Raises ForeignDirectoryError.
+        or as a removed one, and so does a leader of a term as late as theirs. The only member goes by a learner as
+        well: it keeps no history of its starts, so nothing else would reveal the copy. Raises ForeignDirectoryError.
         """
         raft, (last_term, _) = self.raft, hello.log_end
-        if raft is None or not last_term or hello.cluster_id != self.cluster_id or hello.member_id in self.ids:
+        if raft is None or hello.cluster_id != self.cluster_id or hello.member_id in self.ids:
+            return
+        if not last_term and len(self.ids) > 1:
             return
         if raft.role.name == "passive" and not raft.put_back:
             return  # its log is damaged, and ends early for that reason; it does not lead before that is refilled
