@@ -28,7 +28,6 @@ from copycat.testing.simulator.cluster import NAMES, SimulatedCluster, Simulatio
 from copycat.testing.simulator.hindrance import Hindrance
 from copycat.testing.simulator.loop import SimulatedClock
 from copycat.testing.simulator.network import LinkRule
-from copycat.testing.simulator.node import Node
 from copycat.testing.simulator.releases import Release
 from copycat.util.lazy_import import paused_collector
 from copycat_trials.faults import DRIFT_MAX, FAULTS
@@ -283,17 +282,12 @@ async def mend(cluster: SimulatedCluster) -> None:
             cluster.start(name)
     if removed := [name for name, node in cluster.nodes.items() if node.is_up and cluster.membership.has_left(name)]:
         await asyncio.sleep(PAUSE_SECONDS)  # until they have read whom they know
-    # A removed member that has lost its directory, or never learned that it was admitted, keeps asking to join.
-    unaware = [name for name in removed if cluster.nodes[name].is_lost or _is_joining(cluster.nodes[name])]
-    for name in (*cluster.forsaken(), *unaware):
+    # With an empty directory one does not know that it was let in before, and keeps asking.
+    for name in (*cluster.forsaken(), *(name for name in removed if cluster.nodes[name].is_lost)):
         cluster.crash(name)
         cluster.nodes[name].has_left = True
     await cluster.elected(LIVENESS_SECONDS)
     await cluster.until(lambda: not cluster.membership.is_changing, LIVENESS_SECONDS, "members that are certain")
-
-
-def _is_joining(node: Node) -> bool:
-    return node.server is not None and node.server.driver is None
 
 
 async def recover(cluster: SimulatedCluster, workload: Workload, settings: Settings) -> None:
