@@ -155,16 +155,46 @@ async def _(scene: Scene, runbook: Runbook) -> None:
         assert await client.delete(found[1])
 
 
-@drill("halted")
-async def _(scene: Scene, runbook: Runbook) -> None:
+async def halt_by_removal(scene: Scene) -> str:
+    """Start a member that was removed, and return the last line of its log."""
     scene.kill(["b"])
     await scene.type(["member", "remove", "b"])
     scene.start(["b"])
     assert await scene.ended("b") == HALTED_STATUS
-    assert "was removed" in scene.log_file("b").read_text().splitlines()[-1]
-    assert "member replaced" in runbook.follow("`was removed`")
-    runbook.pass_over("`DivergenceError`", "`a newer version wrote it`", "`the disk failed`")
     del scene.members["b"]
+    return scene.log_file("b").read_text().splitlines()[-1]
+
+
+@drill("halted")
+async def _(scene: Scene, runbook: Runbook) -> None:
+    assert "was removed" in await halt_by_removal(scene)
+    runbook.pass_over("`DivergenceError`", "`the disk failed`")
+    assert "exit status 71" in runbook.follow("Any other message")
+
+
+@drill("Exit status 71")
+async def _(scene: Scene, runbook: Runbook) -> None:
+    last_line = await halt_by_removal(scene)
+    rows = runbook.follow("| Cause | Message |").split("| |")
+    row = next(row for row in rows[2:] if any(text in last_line for text in re.findall("`(.+?)`", row.split("|")[1])))
+    assert "Turn it off" in row
+
+
+@drill("A stray machine")
+async def _(scene: Scene, runbook: Runbook) -> None:
+    scene.kill(["a", "b", "c"])
+    stray = scene.members.pop("c")
+    for name in scene.members:
+        shutil.rmtree(scene.home / "data" / name)
+    scene.start(["a", "b"])
+    await scene.wait_for_leader()
+    scene.members["c"] = stray
+    scene.start(["c"])
+    del scene.members["c"]
+    await scene.until(lambda _: "a stray member is refused: c" in scene.log_file("a").read_text(), "a warning")
+    runbook.follow("Stop the server that the message names")
+    await scene.stop("c")
+    runbook.follow("Keep copies of a cluster off its network")
 
 
 @drill("states_differ", "--resources", "tests.process.unordered:Names", "--check-interval", "1")
