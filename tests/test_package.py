@@ -40,7 +40,7 @@ def test_the_latest_release_of_the_changelog_is_this_one_and_all_that_is_said_na
     latest, *earlier = re.findall(r"^## (.+)$", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
 
     assert latest == copycat.__version__ == WheelBuilder(str(ROOT)).metadata.version
-    assert earlier == ["0.8.0", "0.7.0", "0.6.0", "0.5.0", "0.4.0", "0.3.0", "0.2.0", "0.1.0"]
+    assert earlier == ["0.9.0", "0.8.0", "0.7.0", "0.6.0", "0.5.0", "0.4.0", "0.3.0", "0.2.0", "0.1.0"]
     assert f"It is an alpha, {latest.rpartition('.')[0]}:" in (ROOT / "README.md").read_text()
 
 

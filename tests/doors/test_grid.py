@@ -13,7 +13,7 @@ from tests.doors.grid import ACTS, PAGE, REASONS, SITUATIONS, Found, look, page
 async def test_every_door_lets_the_same_user_do_the_same_and_says_why_not(tmp_path: Path) -> None:
     found = await look(tmp_path)
 
-    assert disagreements(found) == []
+    assert disagreements(found) == [], [each for each in found.items() if each[0][:2] in disagreements(found)]
     assert without_reason(found) == []
     before, _, _ = PAGE.read_text(encoding="utf-8").partition(f"\n{behind.HEAD}")
     assert page(found) == before, "run .venv/bin/python -m tests.doors.grid"

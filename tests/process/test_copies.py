@@ -30,6 +30,7 @@ class Tapped(ProcessCluster):
         (self._tap_port,) = free_ports(1)
         self.members["b"] = Member("b", LOOPBACK, self._tap_port)
         self.granted: list[bool] = []
+        self._watching = 0  # connections
 
     def command(self, name: str) -> list[str]:
         command = super().command(name)
@@ -51,7 +52,20 @@ class Tapped(ProcessCluster):
                 if frame[0] in (Tag.POLL_RESPONSE, Tag.VOTE_RESPONSE):
                     self.granted.append(decode_message(frame).granted)  # type: ignore[union-attr]  # by its tag
 
-        await asyncio.gather(_pump(reader, forth, watch), _pump(back, writer, lambda _data: None))
+        self._watching += 1
+        try:
+            await asyncio.gather(_pump(reader, forth, watch), _pump(back, writer, lambda _data: None))
+        finally:
+            self._watching -= 1
+
+    async def forget_votes(self) -> None:
+        """Forget the answers of the killed servers, including those that the tap has not read yet."""
+
+        async def is_drained() -> dict[str, Any] | None:
+            return None if self._watching else {}
+
+        await self.wait_until(is_drained, "the tap's connections to end")
+        self.granted.clear()
 
 
 async def _pump(source: asyncio.StreamReader, sink: asyncio.StreamWriter, watch: Any) -> None:
@@ -91,7 +105,7 @@ async def test_an_older_copy_says_so_and_gives_nobody_its_vote_until_it_is_refil
         cluster.kill()
         shutil.rmtree(tmp_path / "c")
         shutil.copytree(tmp_path / "copy", tmp_path / "c")
-        cluster.granted.clear()
+        await cluster.forget_votes()
 
         cluster.start(["b", "c"])  # c's vote would be enough for b
 
@@ -126,7 +140,7 @@ async def test_a_wiped_directory_under_an_old_id_is_refused_and_its_member_gives
         await write(cluster, 1)
         cluster.kill()
         shutil.rmtree(tmp_path / "c")
-        cluster.granted.clear()
+        await cluster.forget_votes()
         cluster.start(["b", "c"])
         assert await cluster.ended("c") == HALTED_STATUS
         assert cluster.granted == []

@@ -23,8 +23,7 @@ from copycat.etcd.messages import (
     TxnRequest,
 )
 from copycat.etcd.store import EtcdStore
-from copycat.raft.machine.results import RESULT_BYTES_MAX
-from copycat.raft.protocol.entries import RESULTS_BYTES_MAX, RESULTS_TOGETHER_MAX
+from copycat.raft.protocol.entries import RESULT_BYTES_MAX, RESULTS_BYTES_MAX, RESULTS_TOGETHER_MAX
 from copycat.raft.protocol.levels import Level
 from copycat.raft.protocol.operations import RESULT_TOO_LARGE
 from copycat.raft.protocol.wire import decode_results, encode_operations

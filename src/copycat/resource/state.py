@@ -29,7 +29,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from copycat.errors import ConfigurationError
-from copycat.raft.machine.results import RESULT_BYTES_MAX as RESULT_BYTES_MAX
+from copycat.raft.protocol.entries import RESULT_BYTES_MAX as RESULT_BYTES_MAX
 from copycat.raft.protocol.operations import Oversized as Oversized
 from copycat.raft.protocol.state_machine import GAP, Commit, Derived, Executor, Session, StatePart, found_sessions
 

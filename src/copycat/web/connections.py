@@ -1,7 +1,7 @@
 """Accepts the connections of an HTTP port, and enforces its limits.
 
 uvicorn parses HTTP/1.1 and runs the application, but it does not bound the size of headers, the time to send a request,
-the number of pipelined requests or the number of connections. A `Listener` therefore accepts the sockets itself, so
+the number of pipelined requests or the number of connections. A `HttpListener` therefore accepts the sockets itself, so
 that a connection counts from before its TLS handshake. An `HttpConnection` sits between each socket and uvicorn. It
 passes the input on in small pieces, and follows the parser's progress.
 
@@ -76,7 +76,7 @@ MakeHttp2 = Callable[[Principal | None, set[Any]], Http2Protocol]
 they do, it has a `transport` and a `shutdown`, which ends it once all is answered."""
 
 
-class Listener:
+class HttpListener:
     """Accepts connections from `start` to `close`. Use it on one event loop only.
 
     At the limit, a new connection replaces the one that has waited longest for its client, so that idle connections
@@ -195,7 +195,7 @@ class HttpConnection(asyncio.Protocol):
         is_streaming: Whether a response is being sent in several parts, as that of a watch is.
     """
 
-    def __init__(self, listener: Listener, accepted: socket.socket) -> None:
+    def __init__(self, listener: HttpListener, accepted: socket.socket) -> None:
         self.protocol: Any = None
         self.is_streaming = False
         self._listener = listener

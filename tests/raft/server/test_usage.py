@@ -13,7 +13,7 @@ from copycat.errors import OverloadedError
 from copycat.raft.protocol.operations import PersistenceMode
 from copycat.raft.server.options import ServerLimits
 from copycat.raft.server.quotas import Quotas
-from copycat.raft.server.usage import Meter
+from copycat.raft.server.usage import UsageMeter
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from copycat.transaction import Transaction
 from copycat_trials.seeds.backups import start_backups
@@ -50,17 +50,17 @@ async def used_bytes(client: CopycatClient) -> int:
 
 def delay_counts(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
     """Make each count from now on take this long, as that of a large path does."""
-    advance = Meter.advance
-    ends: dict[Meter, float] = {}
+    advance = UsageMeter.advance
+    ends: dict[UsageMeter, float] = {}
 
-    def delayed(meter: Meter, ticket: int, now_ms: int) -> bool:
+    def delayed(meter: UsageMeter, ticket: int, now_ms: int) -> bool:
         end_ms = ends.setdefault(meter, now_ms + seconds * 1000)
         is_complete = now_ms >= end_ms and advance(meter, ticket, now_ms)
         if is_complete:
             del ends[meter]
         return is_complete
 
-    monkeypatch.setattr(Meter, "advance", delayed)
+    monkeypatch.setattr(UsageMeter, "advance", delayed)
 
 
 async def use_up_estimate(client: CopycatClient, maps: Maps) -> None:
@@ -163,15 +163,15 @@ def test_small_writes_do_not_starve_a_large_one_that_fits() -> None:
 
 
 def test_a_team_at_its_limit_does_not_make_the_leader_count_for_each_refusal(monkeypatch: pytest.MonkeyPatch) -> None:
-    advance, counts = Meter.advance, []
+    advance, counts = UsageMeter.advance, []
 
-    def counted(meter: Meter, ticket: int, now_ms: int) -> bool:
+    def counted(meter: UsageMeter, ticket: int, now_ms: int) -> bool:
         counts.append(is_complete := advance(meter, ticket, now_ms))
         return is_complete
 
     async def scenario(cluster: SimulatedCluster, client: CopycatClient, maps: Maps) -> None:
         await used_bytes(client)
-        monkeypatch.setattr(Meter, "advance", counted)
+        monkeypatch.setattr(UsageMeter, "advance", counted)
 
         for _ in range(30):
             with pytest.raises(OverloadedError):
@@ -186,7 +186,7 @@ def test_a_deferred_write_is_admitted_when_the_quota_is_removed(monkeypatch: pyt
     async def scenario(cluster: SimulatedCluster, client: CopycatClient, maps: Maps) -> None:
         await used_bytes(client)
         await maps[0].put(0, VALUE)
-        monkeypatch.setattr(Meter, "advance", lambda *_: False)  # no count ever ends
+        monkeypatch.setattr(UsageMeter, "advance", lambda *_: False)  # no count ever ends
         deferred = maps[0].put(1, bytes(6000))
         await asyncio.sleep(1)
         assert not deferred.done()

@@ -19,7 +19,7 @@ SECONDS = 20.0
 def found() -> str:
     """What is wrong with the first seed that fails."""
     for seed in SEEDS:
-        report = run_seed(seed, seconds=SECONDS)
+        report = run_seed(seed, seconds=SECONDS, options={"check_interval": 0})  # or members notice it first
         if report.problems:
             return report.problems[0]
     return ""

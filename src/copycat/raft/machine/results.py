@@ -9,12 +9,8 @@ Source: protocol §5.2.
 from collections.abc import Callable
 from typing import Any, Final
 
-from copycat.raft.protocol.entries import RESULTS_BYTES_MAX, RESULTS_TOGETHER_MAX
+from copycat.raft.protocol.entries import RESULT_BYTES_MAX, RESULTS_BYTES_MAX, RESULTS_TOGETHER_MAX
 from copycat.raft.protocol.operations import OperationFailure, Oversized
-
-RESULT_BYTES_MAX: Final = RESULTS_TOGETHER_MAX // 2
-"""No batch returns a larger result. This exceeds RESULTS_BYTES_MAX, because in a batch of two that returns more than
-RESULTS_TOGETHER_MAX, each result may take its half."""
 
 SCALARS: Final = frozenset({type(None), bool, int, float})
 """The types of results that have at most nine bytes."""

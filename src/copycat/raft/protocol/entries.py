@@ -122,6 +122,10 @@ RESULTS_TOGETHER_MAX = 32 << 20
 """The most that a batch returns in parts. Members keep it until the client has it. It may go through a follower, and
 the link there is given up when 64 MiB wait for it."""
 
+RESULT_BYTES_MAX: Final = RESULTS_TOGETHER_MAX // 2
+"""No batch returns a larger result. This exceeds RESULTS_BYTES_MAX, because in a batch of two that returns more than
+RESULTS_TOGETHER_MAX, each result may take its half."""
+
 TYPE = Struct("<HH")  # version, length of the name; then the name
 
 

@@ -283,9 +283,9 @@ class Derived:
     """The base of what a state machine keeps only to be quick: an order, an index. Subclass it for what holds that.
 
     It must follow from the rest of the state. Queries may change it, replicas may differ in it, and no snapshot
-    holds it. So it must not influence any result, event or timer: a machine that rebuilds it at any moment must behave
-    like one that never does. In particular, never count a limit on work in it, such as "skip at most 1,000 stale
-    entries", because a rebuilt index has other stale entries.
+    holds it. It must therefore not influence any result, event or timer. A machine that rebuilds it at any moment must
+    behave like one that never does. In particular, never count a limit on work in it, such as "skip at most 1,000
+    stale entries", because a rebuilt index has other stale entries.
     """
 
 

@@ -28,7 +28,7 @@ from copycat.raft.machine.executor import LogExecutor
 from copycat.raft.machine.sessions import ServerSession
 from copycat.raft.protocol.rights import OF_PATH, OF_USER, Quota, team_of
 from copycat.raft.protocol.rights import quotas_in_words as in_words
-from copycat.raft.server.usage import Fit, Meter, PathUsage, Scanner
+from copycat.raft.server.usage import Fit, PathUsage, Scanner, UsageMeter
 
 TOLD_MS: Final = 10_000
 """So long a refusal is a problem."""
@@ -112,12 +112,14 @@ class TeamQuota:
         self.why = ""
 
     @property
-    def meters(self) -> list[Meter]:
+    def meters(self) -> list[UsageMeter]:
         """The meters that this quota limits or reports. A path reports its entries even without a limit on them."""
         entries = [self.usage.entries] if self.name.startswith(f"{OF_PATH}/") else []
         return [*entries, self.usage.size] if self.quota.size_bytes else entries
 
-    def check(self, commands: int, size: int, paths: set[str], ticket: int, now_ms: int) -> tuple[str, list[Meter]]:
+    def check(
+        self, commands: int, size: int, paths: set[str], ticket: int, now_ms: int
+    ) -> tuple[str, list[UsageMeter]]:
         """Compare a batch with this quota.
 
         Returns:
@@ -175,7 +177,7 @@ class Quotas:
         self._has_paths = False
         self._above: dict[str, list[str]] = {}  # by path: the names of teams with a quota to which it belongs
         self._tickets = itertools.count(1)  # orders batches, usage requests and counts
-        self._counting: dict[Meter, None] = {}  # meters with a count that is requested or in progress
+        self._counting: dict[UsageMeter, None] = {}  # meters with a count that is requested or in progress
         self._usage_requests: list[tuple[int, Callable[[], object]]] = []
         self._have_limits_changed = False
         self._deferring: set[Account] = set()  # of the teams that have a deferred batch
@@ -210,7 +212,7 @@ class Quotas:
         return None
 
     def _refuse_or_defer(
-        self, verdicts: list[tuple[TeamQuota, str, list[Meter]]], ticket: int, now_ms: int
+        self, verdicts: list[tuple[TeamQuota, str, list[UsageMeter]]], ticket: int, now_ms: int
     ) -> Beyond | Deferred:
         for team, why, _ in verdicts:
             if why:
@@ -223,7 +225,7 @@ class Quotas:
                 self._request_count(meter, next(self._tickets))  # also of batches that were admitted since
         return Deferred(ticket)
 
-    def _request_count(self, meter: Meter, ticket: int) -> None:
+    def _request_count(self, meter: UsageMeter, ticket: int) -> None:
         meter.request_count(ticket, self._now_ms())
         self._counting[meter] = None
         self.has_work = True

@@ -64,7 +64,7 @@ class Fit(enum.Enum):
     UNKNOWN = enum.auto()
 
 
-class Tally(NamedTuple):
+class ScanResult(NamedTuple):
     """The result of a scan.
 
     Attributes:
@@ -89,7 +89,7 @@ class InFlight(NamedTuple):
     size: int
 
 
-class Meter:
+class UsageMeter:
     """Tracks either the entries or the bytes at one path.
 
     Attributes:
@@ -99,7 +99,7 @@ class Meter:
 
     def __init__(
         self,
-        scan: Callable[[], Steps[Tally]],
+        scan: Callable[[], Steps[ScanResult]],
         in_flight: Callable[[], list[tuple[int, int]]],
         scanner: Scanner,
         *,
@@ -182,19 +182,19 @@ class Meter:
         if self._count is None:
             self._start_if_ready(ticket, now_ms)
         count = self._count
-        if count is None or count.tally is None:
+        if count is None or count.result is None:
             return False
         piece_end = count.total + PIECE_BYTES
-        for amount in count.tally.amounts:
+        for amount in count.result.amounts:
             count.total += amount
             if self._is_bytes and count.total >= piece_end:
                 self._scanner.wake()
                 return False
-        validity_ms = count.tally.resources // RESOURCES_A_MS + (count.total // BYTES_A_MS if self._is_bytes else 0)
+        validity_ms = count.result.resources // RESOURCES_A_MS + (count.total // BYTES_A_MS if self._is_bytes else 0)
         self.counted = count.total
         self._added = count.added
         self._includes_before = count.includes_before
-        self._is_provisional = count.tally.is_provisional
+        self._is_provisional = count.result.is_provisional
         self._valid_until_ms = now_ms + validity_ms
         least_ms = RECOUNT_MS if self._is_provisional else 0
         self._cooldown_until_ms = now_ms + max(least_ms, validity_ms // COOLDOWN_DIVISOR)
@@ -219,11 +219,11 @@ class _Count:
     def __init__(self, includes_before: int, added: int) -> None:
         self.includes_before = includes_before
         self.added = added
-        self.tally: Tally | None = None
+        self.result: ScanResult | None = None
         self.total = 0
 
-    def run(self, scan: Steps[Tally]) -> Steps[None]:
-        self.tally = yield from scan
+    def run(self, scan: Steps[ScanResult]) -> Steps[None]:
+        self.result = yield from scan
 
 
 class PathUsage:
@@ -234,13 +234,13 @@ class PathUsage:
         self._executor = executor
         self._batches: deque[InFlight] = deque()
         self._empty: set[str] = set()  # paths of resources without entries, each of which counts as one entry
-        self.entries = Meter(
+        self.entries = UsageMeter(
             self._scan_entries,
             lambda: [(each.ticket, each.entries) for each in self._in_flight()],
             scanner,
             is_bytes=False,
         )
-        self.size = Meter(
+        self.size = UsageMeter(
             self._scan_bytes, lambda: [(each.ticket, each.size) for each in self._in_flight()], scanner, is_bytes=True
         )
 
@@ -263,15 +263,15 @@ class PathUsage:
             batches.popleft()
         return batches
 
-    def _scan_entries(self) -> Steps[Tally]:
+    def _scan_entries(self) -> Steps[ScanResult]:
         # One step suffices, because each resource knows its number of entries.
         hosts = self._executor.machines.hosts_below(self._path)
         counts = {host.path: max(0, host.count() - _count_ended(host)) for host in hosts}
         self._empty = {path for path, count in counts.items() if not count}
         yield from ()
-        return Tally(iter([sum(counts.values()) + len(self._empty)]), len(counts))
+        return ScanResult(iter([sum(counts.values()) + len(self._empty)]), len(counts))
 
-    def _scan_bytes(self) -> Steps[Tally]:
+    def _scan_bytes(self) -> Steps[ScanResult]:
         states = list[Iterator[bytes]]()
         is_provisional = False
         for host in self._executor.machines.hosts_below(self._path):
@@ -280,7 +280,7 @@ class PathUsage:
             with suppress(Exception):
                 states.append((yield from host.look()))
             yield None
-        return Tally(_sizes(states), len(states), is_provisional)
+        return ScanResult(_sizes(states), len(states), is_provisional)
 
 
 def _count_ended(host: MachineHost) -> int:
