@@ -4,13 +4,19 @@ from pathlib import Path
 
 import pytest
 
+from copycat.web import overview
 from tests.doors import behind
 from tests.doors.grid import ACTS, PAGE, REASONS, SITUATIONS, Found, look, page
 
 
 @pytest.mark.process
 @pytest.mark.timeout(300)
-async def test_every_door_lets_the_same_user_do_the_same_and_says_why_not(tmp_path: Path) -> None:
+async def test_every_door_lets_the_same_user_do_the_same_and_says_why_not(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The console shows a member as unreachable after a second, which three members on a busy host can exceed.
+    monkeypatch.setattr(overview, "STATUS_SECONDS", 10.0)
+    monkeypatch.setattr(overview, "ANSWER_SECONDS", 20.0)
     found = await look(tmp_path)
 
     assert disagreements(found) == [], [each for each in found.items() if each[0][:2] in disagreements(found)]
