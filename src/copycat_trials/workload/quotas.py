@@ -89,6 +89,10 @@ SLOTS = 3
 """The number of maps, each with one entry that all clients overwrite."""
 
 USED_BYTES_MAX = BALLAST_BYTES + SLOTS * VALUE_BYTES + 500  # with what a snapshot adds to the values
+
+ASK_SHARE = 0.15
+"""Clients seldom ask for the usage, because that makes the leader count before its estimate reaches the quota."""
+
 OVERWRITE_REFUSED, USED = "overwrite refused", "used"
 
 
@@ -125,7 +129,7 @@ class ByteQuotasWork(Work):
 
         async def act(calls: int) -> None:
             await self.together([overwrite] * calls)
-            for usage in await client.access.quotas():
+            for usage in await client.access.quotas() if chooser.random() < ASK_SHARE else ():
                 if usage.path == self.path:
                     self.note(USED, usage.used.size_bytes)
 
