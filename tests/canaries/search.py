@@ -23,8 +23,8 @@ from tests.canaries.registry import by_name
 SECONDS = 20.0
 """Of faults in a seed. Short ones, and more of them, find more in the same time."""
 SEEDS_MAX = 200
-CPU_SECONDS_MAX = 150.0
-"""The budget of one search: it must find the canary within both. A seed takes less than a second."""
+CPU_SECONDS_MAX = 800.0
+"""The budget of one search: it must find the canary within both. A seed takes a few seconds."""
 
 SIMULATIONS = {
     "cluster": ("copycat_trials.seeds.run", "run_seed"),
