@@ -59,6 +59,8 @@ UPGRADE_SHARE = 0.29
 """Of the seeds in which no member forgets begin with an earlier release: a quarter of all."""
 QUIET_SECONDS = (0.1, 0.5, 2.0)
 
+LISTING_KNOBS = ("page-keys=", "page-bytes=", "page-scanned-keys=")
+
 FORMER = 3000
 """Members that have come and gone, in a cluster that replaces its machines every few hours."""
 
@@ -283,9 +285,13 @@ class Settings:
 
     def with_incremental_work(self, rng: Random) -> "Settings":
         """Return these settings with drawn bounds and intervals, so that incremental jobs overlap."""
+        # A listing is of one moment only within a page, and the judge of groups expects that of `members`.
+        knobs = tuple(
+            knob for knob in draw_knobs(rng) if "group" not in self.work or not knob.startswith(LISTING_KNOBS)
+        )
         return replace(
             self,
-            knobs=draw_knobs(rng),
+            knobs=knobs,
             step_seconds=rng.choice((0.00002, 0.0005, 0.002)),
             snapshot_interval=rng.choice((2.0, 10.0, 3600.0)),
             check_interval=rng.choice((0.0, 1.0, 4.0, 600.0)),

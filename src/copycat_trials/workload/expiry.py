@@ -37,7 +37,11 @@ class ExpiryWork(Work):
         rounds = 0
 
         async def take() -> None:
-            self.note(TAKEN, await queue.get(timeout=2 * TTL_SECONDS))
+            session_id = queue.session.session_id
+            item = await queue.get(timeout=2 * TTL_SECONDS)
+            # Without contact, `get` returns before the cluster knows that the item is done, and the item may come back.
+            if queue.session.is_connected and queue.session.session_id == session_id:
+                self.note(TAKEN, item)
 
         async def act(_calls: int) -> None:
             nonlocal rounds
