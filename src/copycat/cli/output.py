@@ -64,7 +64,7 @@ class StderrHandler(logging.StreamHandler[TextIO]):
     """Logs to stderr. Only `flush` waits for the reader, as a process needs to before `os._exit`."""
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Write the record without `flush`: stderr passes on each line."""
+        """Write the record without calling `flush`, which could block. The stream is line-buffered."""
         try:
             self.stream.write(self.format(record) + self.terminator)
         except Exception:

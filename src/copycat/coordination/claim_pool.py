@@ -194,7 +194,7 @@ class PoolMachine(LineMachine[PoolClaim]):
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
     def snapshot(self) -> Iterator[Any]:
-        """The newest token, who holds, the line, and the ages of the claims."""
+        """Return the newest fencing token, the holders, the wait queue, and the ages of the claims."""
         return chain(
             section("token", [[self._token]]),
             section("held", iter_parts([_row(claim) for claim in self._held.values()])),

@@ -205,7 +205,7 @@ class ClaimMachine(LineMachine[Claim]):
         self._holder = None
 
     def snapshot(self) -> Iterator[Any]:
-        """The newest token, the holder or None, the line, and the ages of the claims."""
+        """Return the newest fencing token, the holder or None, the wait queue, and the ages of the claims."""
         holder = self._holder
         line = [[*key, 0 if claim.timer is None else claim.timer.id] for key, claim in self._line.items()]
         return chain([self._token, None if holder is None else holder.key], line, self._snapshot_ages())

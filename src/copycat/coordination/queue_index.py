@@ -84,7 +84,7 @@ class ExpiringItems(Derived):
 
 
 def in_order(heap: list[T]) -> Iterator[T]:
-    """Yield the members of a heap from the least on, and leave it as it is. That takes no longer where it is large."""
+    """Yield the items of a heap in ascending order without changing it. The cost does not depend on its size."""
     edge = [(heap[0], 0)] if heap else []
     while edge:
         least, place = heappop(edge)

@@ -41,7 +41,7 @@ class GroupedConnection(Protocol):
         """Whether a frame has begun to arrive and is not whole yet."""
 
     def break_off(self, error: TransportError) -> None:
-        """Close in order, because the other side has done something wrong."""
+        """Close the connection gracefully after a protocol error of the peer."""
 
     def flush(self) -> None:
         """Write what was sent, if anything was."""
