@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from copycat.plugins import PATIENCE_SECONDS, Location
+from tests.frameworks.redis_server import RedisServer, running_redis
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -32,3 +33,9 @@ def place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Location]:
 def url(place: Location) -> str:
     """As Celery and `limits` have it."""
     return f"copycat://{place}"
+
+
+@pytest.fixture(scope="module")
+def redis_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisServer]:
+    with running_redis(tmp_path_factory.mktemp("redis")) as server:
+        yield server
