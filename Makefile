@@ -89,7 +89,7 @@ parts: $(STAMP)
 
 # Ten minutes for each Python; CI runs it with --quick. ARGS="--only 3.14 tests/io": these tests, on that one.
 versions: $(STAMP)
-	@$(BIN)/python -m tests.versions $(ARGS)
+	@$(BIN)/python -m tools.versions $(ARGS)
 
 coverage: $(STAMP)
 	@$(BIN)/coverage run -m pytest $(ARGS) && $(BIN)/coverage report
@@ -101,14 +101,14 @@ heart: $(STAMP)
 	@$(BIN)/coverage report --include='$(HEART)' --fail-under=95
 
 mutants: $(VENV)/.mutants
-	@$(BIN)/python tests/mutation/mutants.py $(ARGS)
+	@$(BIN)/python -m tools.mutation.mutants $(ARGS)
 
 # Asked for by hand only: thirty packages that nothing else needs.
 $(VENV)/.mutants: $(STAMP)
 	@$(INSTALL) --quiet 'cosmic-ray>=8' && touch $@
 
 fuzz: $(VENV)/.fuzz
-	@$(BIN)/python -m tests.fuzz.with_atheris $(ARGS)
+	@$(BIN)/python -m tools.fuzz $(ARGS)
 
 # Asked for by hand only: a compiled library of libFuzzer that nothing else needs.
 $(VENV)/.fuzz: $(STAMP)
@@ -122,7 +122,7 @@ $(VENV)/.judges: $(STAMP)
 	@$(INSTALL) --quiet -e '.[judges]' && touch $@
 
 docs: $(VENV)/.docs
-	@$(BIN)/python -m tests.site.build
+	@$(BIN)/python -m tools.site.build
 
 # Asked for by hand and in CI: forty packages that nothing else needs.
 $(VENV)/.docs: $(STAMP)
@@ -131,15 +131,15 @@ $(VENV)/.docs: $(STAMP)
 # Builds, installs and tries what is committed. Publishes nothing: it says how a person does that.
 release: $(STAMP)
 	@$(MAKE) --no-print-directory lint types contracts
-	@$(BIN)/python -m tests.releases.build
+	@$(BIN)/python -m tools.release.build
 
 fix: $(STAMP)
 	@$(BIN)/ruff check --fix $(PATHS); $(BIN)/ruff format $(PATHS)
-	@$(BIN)/python -m tests.paper.table
-	@$(BIN)/python -m tests.blocking.generator
-	@$(BIN)/python -m tests.site.settings
-	@$(BIN)/python -m tests.site.commands
-	@$(BIN)/python -m tests.site.interface
+	@$(BIN)/python -m tools.generate.paper_table
+	@$(BIN)/python -m tools.generate.blocking
+	@$(BIN)/python -m tools.site.settings
+	@$(BIN)/python -m tools.site.commands
+	@$(BIN)/python -m tools.site.interface
 
 # ARGS="--help" lists what can be measured; without ARGS puts and gets are, for some minutes.
 bench: $(STAMP)
@@ -151,11 +151,11 @@ simulate: $(STAMP)
 
 # What is done stands in .search, so that a long search can be continued.
 search: $(STAMP)
-	@$(BIN)/python -m copycat_trials.search $(ARGS)
+	@$(BIN)/python -m tools.search $(ARGS)
 
 # Each mistake is searched for three times, two at a time.
 canaries: $(STAMP)
-	@PYTHONPATH=src $(BIN)/python -m tests.canaries.measure $(ARGS)
+	@PYTHONPATH=src $(BIN)/python -m tools.canaries $(ARGS)
 
 chaos: $(STAMP)
 	@$(BIN)/copycat chaos $(ARGS)

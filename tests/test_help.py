@@ -6,13 +6,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from msgspec import convert
+from tools.site import commands, interface, settings
 
 import copycat
 from copycat.cli.main import NAMES, load, make_parsers
 from copycat.coordination import DistributedLock
 from copycat.io import transport
 from copycat.testing import Replicas, connect
-from tests.site import commands, interface, settings
 from tests.wording import decoded
 
 ROOT = Path(__file__).parent.parent

@@ -13,13 +13,13 @@ from struct import Struct
 from types import ModuleType
 
 import pytest
+from tools.site.build import PLACES, place_of
+from tools.site.menu import MENU, pages_in
 
 from copycat.io import keys, msgpack
 from copycat.io.storage import metadata, record, segment, snapshot_file
 from copycat.io.transport import frame
 from copycat.raft.protocol import entries, wire
-from tests.site.build import PLACES, place_of
-from tests.site.menu import MENU, pages_in
 from tests.wording import decoded, phrases
 
 ROOT = Path(__file__).parent.parent

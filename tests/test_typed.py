@@ -20,7 +20,7 @@ from copycat.util.loop_thread import LoopThread
 from tests.test_docs import INTERNAL, PAGES, name
 
 ELSEWHERE: Final = {
-    "README.md": "tests/releases/build.py installs it; the others are of this repository",
+    "README.md": "tools/release/build.py installs it; the others are of this repository",
     "docs/how-to/back-up-and-restore.md": "tests/process/test_backup_page.py",
     "docs/how-to/secure-a-cluster.md": "tests/process/test_secure_page.py",
     "docs/how-to/run-postgresql-with-patroni.md": "tests/etcd/patroni_page.py",

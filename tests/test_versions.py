@@ -4,8 +4,7 @@ import warnings
 from pathlib import Path
 
 import pytest
-
-from tests import versions
+from tools import versions
 
 
 @pytest.mark.parametrize(

@@ -5,10 +5,11 @@ import re
 from typing import Any
 
 import pytest
+from tools.generate import blocking as generator
+from tools.generate import blocking_docstrings as words
 
 import copycat
 from copycat import atomic, blocking, collections, coordination
-from tests.blocking import generator, words
 
 BLOCKING = generator.SOURCE / "blocking"
 PAIRS: list[tuple[Any, Any]] = [

@@ -28,7 +28,7 @@ CPU_SECONDS_MAX = 800.0
 
 SIMULATIONS = {
     "cluster": ("copycat_trials.seeds.run", "run_seed"),
-    "shared directory": ("copycat_trials.shared.run", "run_shared_seed"),
+    "shared directory": ("tools.host_simulator.run", "run_shared_seed"),
 }
 """What runs a seed: a module, and its function. All others are directed schedules."""
 

@@ -6,11 +6,11 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
+from tools.host_simulator.machine import SharedMachine, simulate_machine
 
 from copycat.coordination import DistributedLeaderElection, DistributedLock
 from copycat.errors import ClosedError, LeadershipLostError, LockLostError
 from copycat.handle import Copycat
-from copycat_trials.shared.machine import SharedMachine, simulate_machine
 
 LAST_SECONDS = 0.2  # what takes whoever works to come to an end
 BLINK = 0.1

@@ -10,6 +10,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from tools.site.interface import MODULES
 
 import copycat
 from copycat import atomic, collections
@@ -17,7 +18,6 @@ from copycat.blocking import DistributedCounter
 from copycat.errors import ConfigurationError, OverloadedError
 from copycat.plugins import Location, Parts, check_framework
 from copycat.util.waiting import Backoff
-from tests.site.interface import MODULES
 
 FOLDER = Path(copycat.__file__).parent
 PLUGINS = ("celery", "channels", "django", "limits")

@@ -4,6 +4,7 @@ One test a rule, in the paper's words. The finer points are in tests/raft/core; 
 """
 
 import pytest
+from tools.search.cores import CoreCluster
 
 from copycat.errors import ConfigurationError
 from copycat.raft.core.candidate import Candidate
@@ -11,7 +12,6 @@ from copycat.raft.core.config import RaftConfig
 from copycat.raft.core.effects import Persist
 from copycat.raft.core.follower import Follower
 from copycat.raft.protocol.messages import PollRequest, PollResponse, VoteRequest, VoteResponse
-from copycat_trials.search.cores import CoreCluster
 from tests.raft.core.member import Member, answers, append_to, appends, blocks_of, messages, ready, roles
 
 HELD = blocks_of(1, 2)

@@ -4,10 +4,10 @@ One test a rule, in the paper's words. The finer points are in tests/raft/core; 
 """
 
 import pytest
+from tools.search.cores import CoreCluster
 
 from copycat.raft.core.effects import Committed, Replicate, Store, StoreReceived, Truncate
 from copycat.raft.core.events import Applied, Flushed, Proposed
-from copycat_trials.search.cores import CoreCluster
 from tests.raft.core.member import (
     HISTORY,
     Member,

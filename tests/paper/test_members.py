@@ -4,11 +4,11 @@ One test a rule, in the paper's words. The finer points are in the scenarios mem
 """
 
 import pytest
+from tools.search.cores import CoreCluster, list_of
 
 from copycat.raft.core.effects import ChangeRefused, MembershipChanged, Send
 from copycat.raft.core.events import ChangeProposed, TransferRequested
 from copycat.raft.protocol.messages import TimeoutNow, VoteRequest
-from copycat_trials.search.cores import CoreCluster, list_of
 from tests.raft.core.member import committed, messages, ready
 
 

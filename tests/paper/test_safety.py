@@ -7,8 +7,7 @@ checked from outside.
 from collections.abc import Iterator
 
 import pytest
-
-from copycat_trials.search.cores import CoreCluster, FakeBlock
+from tools.search.cores import CoreCluster, FakeBlock
 
 SEEDS = range(6)
 

@@ -1,6 +1,6 @@
 """The page that says which test shows which section is what the tests say."""
 
-from tests.paper.table import PAGE, SECTIONS, marked, page, scenarios
+from tools.generate.paper_table import PAGE, SECTIONS, marked, page, scenarios
 
 
 def test_the_page_is_what_the_tests_say() -> None:

@@ -1,9 +1,9 @@
 """What the tests of this folder take: each runs for every released state, at every change for the latest of them."""
 
 import pytest
+from tools.release.keep import Kept
 
 from tests.releases.commits import COMMITS
-from tests.releases.keep import Kept
 from tests.releases.released import Release, released
 
 STATES = [

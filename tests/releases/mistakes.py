@@ -178,8 +178,9 @@ def answers() -> dict[str, str]:
 
 def compare() -> None:
     """Print the answers of the last release and of today."""
+    from tools.release.keep import run
+
     from tests.releases.commits import COMMITS
-    from tests.releases.keep import run
     from tests.releases.released import HERE, ROOT, released
 
     before, after = (json.loads(run(each, ROOT, __file__, "--json")) for each in (released([*COMMITS][-1]), HERE))

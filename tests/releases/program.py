@@ -3,8 +3,8 @@
     python program.py write DIRECTORY    makes the data of a member alone and of a cluster, and tells what is in them
     python program.py read DIRECTORY     tells what is in the data of the member alone
 
-Each release writes once, see `keep.py`, and later ones read. So what stands here stays as it is. What is added has to
-ask first whether it is there: older releases run this too, and their data are read by it.
+Each release writes its data once (`tools/release/keep.py`), and later releases read it, so existing steps must not
+change. A new step must first check that its feature exists, because older releases run this program, too.
 """
 
 import asyncio

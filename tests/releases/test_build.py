@@ -1,8 +1,7 @@
 """What `make release` says and refuses before it builds anything."""
 
 import pytest
-
-from tests.releases.build import ReleaseError, notes_of, require_new
+from tools.release.build import ReleaseError, notes_of, require_new
 
 CHANGELOG = """\
 # Changelog

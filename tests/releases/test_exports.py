@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tools.release.keep import STORED
 
 from copycat.atomic import DistributedAtomicValue
 from copycat.collections import DistributedMap, DistributedSet
@@ -15,7 +16,6 @@ from copycat.testing import connect
 from tests.portable.support import cluster, export
 from tests.process.support import client_of, started
 from tests.releases.commits import COMMITS
-from tests.releases.keep import STORED
 from tests.releases.program import KEYS, VALUES, Tally, serializer
 from tests.releases.released import HERE, Release
 from tests.releases.support import MixedCluster

@@ -6,11 +6,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tools.host_simulator.machine import DIRECTORY, SharedMachine, simulate_machine
+from tools.release.keep import PROGRAM, Kept, run
 
 from copycat.collections import DistributedMap
 from copycat.testing.simulator.disk import FaultyDisk
-from copycat_trials.shared.machine import DIRECTORY, SharedMachine, simulate_machine
-from tests.releases.keep import PROGRAM, Kept, run
 from tests.releases.program import Tally, read, serializer
 from tests.releases.released import released
 

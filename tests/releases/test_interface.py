@@ -14,15 +14,15 @@ from typing import Any
 
 import griffe
 import pytest
+from tools.release.keep import run
+from tools.site.docstrings import DataStructs
 
 from copycat.raft import RaftConfig
 from copycat.util.lazy_import import paused_collector
 from tests.releases import interface
 from tests.releases.commits import COMMITS
 from tests.releases.interface import DOCUMENTED
-from tests.releases.keep import run
 from tests.releases.released import HERE, ROOT, Release, released
-from tests.site.docstrings import DataStructs
 from tests.test_project import logged_lines, unlogged
 
 PARTS = [

@@ -4,9 +4,9 @@ import json
 from functools import cache
 
 import pytest
+from tools.release.keep import run
 
 from tests.releases import mistakes
-from tests.releases.keep import run
 from tests.releases.released import HERE, ROOT
 
 

@@ -1,4 +1,4 @@
-"""What released states have stored opens whole: see `program.py` for what it is, and `keep.py` for how it is kept."""
+"""Data that a release has stored opens whole. `program.py` writes it, and `tools/release/keep.py` archives it."""
 
 import asyncio
 import json
@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tools.release.keep import PROGRAM, RESOURCES, THREADED, THREADED_RESOURCES, Kept, run
 
 import copycat
 from copycat.cli.main import main
@@ -20,7 +21,6 @@ from copycat.opening import ALONE
 from copycat.portable import export_state, import_state
 from tests.releases import threaded
 from tests.releases.commits import COMMITS
-from tests.releases.keep import PROGRAM, RESOURCES, THREADED, THREADED_RESOURCES, Kept, run
 from tests.releases.program import MOVED, alone, read, replica
 from tests.releases.released import released
 

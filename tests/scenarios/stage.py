@@ -8,6 +8,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
+from tools.search.cores import CoreNode, FakeBlock, append_of, list_of, read_list
+
 from copycat.errors import InvariantError
 from copycat.raft.core import leader
 from copycat.raft.core.candidate import Candidate
@@ -57,7 +59,6 @@ from copycat.raft.core.leader import Leader
 from copycat.raft.core.raft import Raft
 from copycat.raft.protocol.messages import Message
 from copycat.testing.simulator.invariants import ClusterWatch, MembershipWatch, Watch
-from copycat_trials.search.cores import CoreNode, FakeBlock, append_of, list_of, read_list
 from tests.raft.core.member import START, blocks_of
 from tests.scenarios.words import log_of, members_of, message_in_words, positions
 

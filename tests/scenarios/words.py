@@ -2,6 +2,8 @@
 
 from collections.abc import Sequence
 
+from tools.search.cores import FakeDisk
+
 from copycat.raft.core.leader import ROUNDS
 from copycat.raft.core.member_lists import Membership
 from copycat.raft.protocol.messages import (
@@ -17,7 +19,6 @@ from copycat.raft.protocol.messages import (
     VoteRequest,
     VoteResponse,
 )
-from copycat_trials.search.cores import FakeDisk
 
 
 def terms(blocks: Sequence[BlockHead]) -> str:

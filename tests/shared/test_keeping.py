@@ -9,6 +9,15 @@ from typing import Any
 
 import msgspec
 import pytest
+from tools.host_simulator.disk import DIRECTORY
+from tools.host_simulator.machine import (
+    KEEPER_SECONDS,
+    STAY_SECONDS,
+    TRIAL_SECONDS,
+    PathTransport,
+    SharedMachine,
+    simulate_machine,
+)
 
 from copycat.io.storage.disk import OsDisk
 from copycat.raft.inquiry import HELLO
@@ -18,15 +27,6 @@ from copycat.shared.files import read_notes
 from copycat.shared.holder import DOOR, Duty, Succession
 from copycat.shared.keeping import PROGRAM, TRIAL
 from copycat.testing.simulator.loop import Host
-from copycat_trials.shared.disk import DIRECTORY
-from copycat_trials.shared.machine import (
-    KEEPER_SECONDS,
-    STAY_SECONDS,
-    TRIAL_SECONDS,
-    PathTransport,
-    SharedMachine,
-    simulate_machine,
-)
 from tests.shared.test_standing import hold
 from tests.shared.test_succession import Ledger
 from tests.shared.test_takeovers import got, put, took

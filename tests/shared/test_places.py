@@ -4,11 +4,11 @@ import asyncio
 from typing import Any
 
 import pytest
+from tools.host_simulator.disk import DIRECTORY
+from tools.host_simulator.machine import SharedMachine, simulate_machine
 
 from copycat.coordination import DistributedLock
 from copycat.errors import DirectoryGoneError, LockLostError
-from copycat_trials.shared.disk import DIRECTORY
-from copycat_trials.shared.machine import SharedMachine, simulate_machine
 from tests.shared.test_takeovers import got, lock, put
 
 NOTICED = 1.0  # seconds

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tools.host_simulator.machine import SameLoop, SharedMachine, simulate_machine
 
 from copycat.coordination import DistributedLock, HeldLock
 from copycat.errors import LostError
@@ -18,7 +19,6 @@ from copycat.raft.protocol.wire import HEADER_UNREGISTER, Tag
 from copycat.raft.server.server import RaftServer
 from copycat.shared.files import WILLS_COUNT, ProofOfLife, Will, WillRegistry, WillWitness, add_note
 from copycat.shipped import make_server
-from copycat_trials.shared.machine import SameLoop, SharedMachine, simulate_machine
 from tests.shared.test_takeovers import lock, put
 
 TIMEOUT = 5.0  # of a session

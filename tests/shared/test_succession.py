@@ -4,6 +4,8 @@ import asyncio
 from typing import Any
 
 import pytest
+from tools.host_simulator.disk import DIRECTORY
+from tools.host_simulator.machine import SharedMachine, simulate_machine
 
 from copycat.raft.machine.snapshot import restore
 from copycat.raft.server import directory as beginning
@@ -11,8 +13,6 @@ from copycat.raft.server.memory import MemoryWatch
 from copycat.raft.server.server import RaftServer
 from copycat.resource import StateMachine, command
 from copycat.shared.holder import NEXT_FILE, WAIT_SECONDS
-from copycat_trials.shared.disk import DIRECTORY
-from copycat_trials.shared.machine import SharedMachine, simulate_machine
 from tests.shared.test_standing import hold
 from tests.shared.test_takeovers import got, lock, put, took
 

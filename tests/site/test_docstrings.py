@@ -4,11 +4,11 @@ from inspect import signature
 from pathlib import Path
 
 import griffe
+from tools.site.docstrings import DataStructs
 
 from copycat import CopycatReplica
 from copycat.util.address import Address
 from copycat.util.statistics import Latencies
-from tests.site.docstrings import DataStructs
 
 ROOT = Path(__file__).parent.parent.parent
 
@@ -19,7 +19,7 @@ def test_a_constructor_that_takes_options_is_shown_with_each_and_its_explanation
         search_paths=[ROOT / "src"],
         try_relative_path=False,
         allow_inspection=False,
-        extensions=griffe.load_extensions(str(ROOT / "tests/site/docstrings.py")),
+        extensions=griffe.load_extensions(str(ROOT / "tools/site/docstrings.py")),
     )
 
     construct = package["replica.CopycatReplica.__init__"]
@@ -53,7 +53,7 @@ def put(ttl, mode, key):
 
 
 def test_each_argument_begins_a_line_of_its_own() -> None:
-    extensions = griffe.load_extensions(str(ROOT / "tests/site/docstrings.py"))
+    extensions = griffe.load_extensions(str(ROOT / "tools/site/docstrings.py"))
     with griffe.temporary_visited_package("told", {"__init__.py": PUT}, extensions=extensions) as package:
         docstring = package["put"].docstring
 

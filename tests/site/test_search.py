@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Final
 
 import pytest
+from tools.site.search import arranged
 
-from tests.site.search import arranged
 from tests.web.browser import ENTER, MISSING, Browser
 
 HERE: Final = Path(__file__).parent

@@ -1,6 +1,6 @@
 """The page of settings has each under all its names, with its meaning."""
 
-from tests.site.settings import meaning_in, page
+from tools.site.settings import meaning_in, page
 
 
 def test_a_setting_has_its_flag_variable_argument_and_default_in_one_row() -> None:

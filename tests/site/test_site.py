@@ -3,10 +3,10 @@
 from pathlib import Path
 
 import pytest
+from tools.site import look
+from tools.site.build import LINK, ROOT, Site
+from tools.site.menu import MENU, MOVED
 
-from tests.site import look
-from tests.site.build import LINK, ROOT, Site
-from tests.site.menu import MENU, MOVED
 from tests.site.test_search import needs_site
 from tests.test_project import anchors
 from tests.web.browser import MISSING, Browser
@@ -47,7 +47,7 @@ def test_a_page_that_has_moved_is_at_its_new_address_only(old: str) -> None:
 @needs_browser
 @pytest.mark.long
 def test_in_a_browser_old_addresses_lead_to_new_ones_and_pictures_fit() -> None:
-    """`python -m tests.site.look` looks at all pages."""
+    """`python -m tools.site.look` looks at all pages."""
     with Browser() as browser:
         for old, new in (
             ("resources/semaphore.html", "resources/lock.html#semaphore"),

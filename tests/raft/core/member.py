@@ -3,6 +3,8 @@
 from collections.abc import Iterable, Sequence
 from zlib import crc32
 
+from tools.search.cores import FakeBlock, list_of, read_list
+
 from copycat.raft.core.config import RaftConfig
 from copycat.raft.core.effects import Committed, Effect, Replicate, RoleChanged, Send
 from copycat.raft.core.events import Applied, Event, Flushed, Persisted, Proposed, Received
@@ -11,7 +13,6 @@ from copycat.raft.core.log_view import LogView
 from copycat.raft.core.raft import Raft
 from copycat.raft.protocol.messages import Append, AppendResponse, Message, PollResponse, SnapshotId, VoteResponse
 from copycat.testing.simulator.invariants import Watch
-from copycat_trials.search.cores import FakeBlock, list_of, read_list
 
 START = 1_000
 CONFIGURATION = b"a,b,c"

@@ -1,12 +1,12 @@
 """A leader takes no list of members that those who are there could not commit: protocol §8.1."""
 
 import pytest
+from tools.search.cores import list_of
 
 from copycat.raft.core.effects import ChangeRefused, MembershipChanged
 from copycat.raft.core.events import Applied, ChangeProposed, Unreachable
 from copycat.raft.core.member_lists import Membership, who_is_missed
 from copycat.raft.core.recovering import acknowledgements
-from copycat_trials.search.cores import list_of
 from tests.raft.core.member import Member, elected, ready
 
 

@@ -1,10 +1,10 @@
 """The core as a cluster of pure functions: elections, replication, reads, step-down, faults. Virtual time, seeded."""
 
 import pytest
+from tools.search.cores import CoreCluster
 
 from copycat.raft.core.events import FaultCleared, LeaseWanted, Received
 from copycat.raft.protocol.messages import VoteRequest
-from copycat_trials.search.cores import CoreCluster
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 5])

@@ -1,6 +1,7 @@
 """What a follower does, event by event. Member `a`; `b` and `c` are the others."""
 
 import pytest
+from tools.search.cores import read_list
 
 from copycat.errors import InvariantError
 from copycat.raft.core.config import RaftConfig
@@ -10,7 +11,6 @@ from copycat.raft.core.follower import Follower
 from copycat.raft.core.log_view import LogView
 from copycat.raft.core.raft import Raft
 from copycat.raft.protocol.messages import AppendResponse, PollRequest, PollResponse
-from copycat_trials.search.cores import read_list
 from tests.raft.core.member import START, Member, answers, append_to, blocks_of, committed, messages, roles
 
 

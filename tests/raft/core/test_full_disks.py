@@ -1,6 +1,7 @@
 """A member whose disk has no room follows on and takes no entries. Protocol §1.9."""
 
 import pytest
+from tools.search.cores import CoreCluster
 
 from copycat.raft.core.config import RaftConfig
 from copycat.raft.core.effects import StoreReceived, Truncate
@@ -8,7 +9,6 @@ from copycat.raft.core.events import RoomChanged, SnapshotTaken
 from copycat.raft.core.full_disks import lacking
 from copycat.raft.core.leader import Leader
 from copycat.raft.protocol.messages import AppendResponse
-from copycat_trials.search.cores import CoreCluster
 from tests.raft.core.member import HISTORY, Member, answers, append_to, blocks_of, committed, ready
 from tests.raft.core.test_snapshot_transfer import taken
 

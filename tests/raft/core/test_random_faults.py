@@ -1,10 +1,10 @@
 """Random faults against a cluster of cores: whatever happens, no invariant breaks and nothing acknowledged is lost."""
 
 import pytest
+from tools.search.cores import CoreCluster, CoreNode
 
 from copycat.raft.core.config import RaftConfig
 from copycat.raft.core.events import TransferRequested
-from copycat_trials.search.cores import CoreCluster, CoreNode
 from tests.seeds import seeds
 
 

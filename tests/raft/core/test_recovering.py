@@ -4,6 +4,7 @@ from itertools import combinations
 
 import pytest
 from msgspec.structs import replace
+from tools.search.cores import list_of
 
 from copycat.raft.core import follower
 from copycat.raft.core.effects import ClearFault
@@ -19,7 +20,6 @@ from copycat.raft.core.events import (
 from copycat.raft.core.recovering import NEVER, Recovering, acknowledgements, has_forgotten
 from copycat.raft.protocol.entries import Acknowledged, MemberStart
 from copycat.raft.protocol.messages import AppendResponse, PollRequest, PollResponse, VoteRequest, VoteResponse
-from copycat_trials.search.cores import list_of
 from tests.raft.core.member import (
     START,
     Member,

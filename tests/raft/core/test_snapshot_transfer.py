@@ -6,6 +6,7 @@ The scenarios snapshot_*.txt show whole conversations.
 from itertools import pairwise
 
 import pytest
+from tools.search.cores import CoreCluster, FakeDisk, read_list
 
 from copycat.errors import ConfigurationError, InvariantError
 from copycat.raft.core import follower, snapshot_transfer
@@ -37,7 +38,6 @@ from copycat.raft.core.log_view import LogView
 from copycat.raft.core.raft import Raft
 from copycat.raft.core.snapshot_transfer import PATIENCE_MS, PAUSE_MS_MAX
 from copycat.raft.protocol.messages import Install, InstallResponse, SnapshotId, VoteResponse
-from copycat_trials.search.cores import CoreCluster, FakeDisk, read_list
 from tests.raft.core.member import HISTORY, Member, answers, append_to, appends, blocks_of, messages, propose, ready
 
 ABC = read_list(0, b"a,b,c")

@@ -3,6 +3,7 @@
 from collections.abc import Callable
 
 import pytest
+from tools.search.cores import CoreCluster
 
 from copycat.raft.core.candidate import Candidate
 from copycat.raft.core.config import RaftConfig
@@ -10,7 +11,6 @@ from copycat.raft.core.effects import Effect, Persist, Send
 from copycat.raft.core.events import Flushed, LogAnnounced, Persisted, Reachable, Unreachable
 from copycat.raft.core.raft import DEFERENCE
 from copycat.raft.protocol.messages import PollRequest, PollResponse, VoteRequest, VoteResponse
-from copycat_trials.search.cores import CoreCluster
 from tests.raft.core.member import START, Member, answers, append_to, blocks_of, messages, roles
 
 

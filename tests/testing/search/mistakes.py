@@ -181,8 +181,8 @@ def by_name(name: str) -> Canary:
 
 def _find(name: str, where: list[str], mishaps: int, kinds: str, begin: str, seconds: float) -> Finding:
     let_in(by_name(name))
-    from copycat_trials.search.plan import Plan, PlanError  # only now: with the mistake in it
-    from copycat_trials.search.search import GROUNDS, Choice, explore, run
+    from tools.search.plan import Plan, PlanError  # only now: with the mistake in it
+    from tools.search.search import GROUNDS, Choice, explore, run
 
     def _problem_of(plan: Plan) -> str:
         try:

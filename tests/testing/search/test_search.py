@@ -4,11 +4,11 @@ import json
 from pathlib import Path
 
 import pytest
+from tools.search import members
+from tools.search.plan import Mishap, Plan, PlanError
+from tools.search.search import GROUNDS, Choice, explore, first_mishaps, run, search, shrunk
 
 from copycat.testing.simulator.cluster import SimulatedCluster
-from copycat_trials.search import members
-from copycat_trials.search.plan import Mishap, Plan, PlanError
-from copycat_trials.search.search import GROUNDS, Choice, explore, first_mishaps, run, search, shrunk
 from tests.canaries.canary import Canary
 from tests.testing.search.mistakes import CORE as CORE_MISTAKES
 from tests.testing.search.mistakes import DIRECTORIES, by_name, find
@@ -192,9 +192,7 @@ def test_a_plan_that_makes_no_sense_is_refused(text: str, why: str) -> None:
 
 def test_what_has_no_part_in_a_problem_is_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
     guilty, others = Mishap(2, "drop", "b", "Append"), [Mishap(n, "late", "c", "Append") for n in (1, 3)]
-    monkeypatch.setattr(
-        "copycat_trials.search.search.run", lambda plan: "5: a leader lacks 7" if guilty in plan.mishaps else ""
-    )
+    monkeypatch.setattr("tools.search.search.run", lambda plan: "5: a leader lacks 7" if guilty in plan.mishaps else "")
 
     plan = Plan("core", "writes", (others[0], guilty, others[1]))
     assert shrunk(plan, "5: a leader lacks 9") == Plan("core", "writes", (guilty,))

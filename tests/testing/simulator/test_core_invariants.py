@@ -4,6 +4,7 @@ from collections.abc import Callable
 
 import pytest
 from msgspec.structs import replace
+from tools.search.cores import list_of, read_list
 
 from copycat.errors import InvariantError
 from copycat.raft.core.effects import RoleChanged, Send, Store, Truncate
@@ -12,7 +13,6 @@ from copycat.raft.core.raft import Raft
 from copycat.raft.protocol.entries import BlockKind
 from copycat.raft.protocol.messages import AppendResponse, VoteRequest, VoteResponse
 from copycat.testing.simulator.invariants import ClusterWatch, MembershipWatch, Watch
-from copycat_trials.search.cores import list_of, read_list
 from tests.raft.core.member import Member, append_to, blocks_of, propose, ready
 
 

@@ -20,8 +20,8 @@ from copycat.raft.core.effects import ReadReady
 from copycat.raft.core.events import ChangeProposed, Event, Reachable, ReadRequested, Received, Unreachable
 from copycat.raft.core.leader import ROUNDS, Leader
 from copycat.testing.simulator.cluster import SimulationError
-from copycat_trials.search.cores import CoreCluster, CoreNode, list_of
-from copycat_trials.search.plan import Mishap, Plan, PlanError, PlanOutcome
+from tools.search.cores import CoreCluster, CoreNode, list_of
+from tools.search.plan import Mishap, Plan, PlanError, PlanOutcome
 
 WRITE: Final = b""
 WORKLOADS: Final[dict[str, tuple[str, tuple[bytes, ...]]]] = {

@@ -7,8 +7,8 @@ from math import inf
 from pathlib import Path
 from time import monotonic
 
-from copycat_trials.search.plan import Plan, PlanError
-from copycat_trials.search.search import GROUNDS, Choice, SearchPart, run, search
+from tools.search.plan import Plan, PlanError
+from tools.search.search import GROUNDS, Choice, SearchPart, run, search
 
 
 def main() -> int:

@@ -17,9 +17,9 @@ from typing import Final
 
 import copycat
 import copycat_trials
-from copycat_trials.search import core, members
-from copycat_trials.search.plan import Mishap, Plan, PlanError, Play
 from copycat_trials.seeds.shrink import kind
+from tools.search import core, members
+from tools.search.plan import Mishap, Plan, PlanError, Play
 
 GROUNDS: Final[dict[str, tuple[Play, tuple[str, ...]]]] = {
     "core": (core.play, tuple(core.WORKLOADS)),

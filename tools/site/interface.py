@@ -230,7 +230,7 @@ def shown_members(name: str, kind: Any) -> list[str]:
 
 def call_of(name: str, function: Callable[..., Any], is_of_resource: bool = False) -> str:
     """A call with its arguments, but for those that all methods of resources have; `=` behind what may be left out."""
-    stars = {inspect.Parameter.VAR_POSITIONAL: "*", inspect.Parameter.VAR_KEYWORD: "**"}
+    stars: dict[int, str] = {inspect.Parameter.VAR_POSITIONAL: "*", inspect.Parameter.VAR_KEYWORD: "**"}
     arguments = [
         f"{stars.get(each.kind, '')}{each.name}{'' if each.default is each.empty else '='}"
         for each in inspect.signature(function).parameters.values()

@@ -143,7 +143,7 @@ def attempt(trial: Trial, tests: Sequence[str], *, is_quick: bool) -> bool:
     quick = ["-m", "not (long or slow or process)", *paths(chosen), *paths(NOT_QUICK, "--ignore=")]
     whole = ["-m", "not long", *paths(OF_TOOLS, "--ignore=")]
     try:
-        pytest = [prepare(trial), "-m", "pytest", "-q", "-p", "no:cacheprovider"]
+        pytest = [str(prepare(trial)), "-m", "pytest", "-q", "-p", "no:cacheprovider"]
         pytest += [*(quick if is_quick else whole), *tests]
         done = subprocess.run(pytest, cwd=ROOT, check=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
     except subprocess.CalledProcessError as error:

@@ -1,4 +1,4 @@
-"""Build the site: `python -m tests.site.build [DIRECTORY]`, as `make docs` does. It opens from a folder, too.
+"""Build the site: `python -m tools.site.build [DIRECTORY]`, as `make docs` does. It opens from a folder, too.
 
 Pages link to files of the repository, such as examples. The site shows these as pages of their own.
 """
@@ -13,8 +13,9 @@ from posixpath import normpath, relpath
 from typing import Any, Final
 
 from tests.releases.interface import DOCUMENTED
-from tests.site import search
-from tests.site.menu import MENU, MOVED, Entries
+
+from tools.site import search
+from tools.site.menu import MENU, MOVED, Entries
 
 ROOT: Final = Path(__file__).parents[2]
 HERE: Final = Path(__file__).parent

@@ -14,9 +14,9 @@ from inspect import cleandoc
 from pathlib import Path
 from textwrap import dedent, indent
 
-from tests.blocking.words import CLASSES, without_await
+from tools.generate.blocking_docstrings import CLASSES, without_await
 
-ROOT = Path(__file__).parent.parent.parent
+ROOT = Path(__file__).parents[2]
 SOURCE = ROOT / "src" / "copycat"
 
 MODULES = {
@@ -150,7 +150,7 @@ def module(name: str) -> str:
         imports += ["from typing import TYPE_CHECKING", "from copycat.util.lazy_import import load_later"]
         written.append(f"if not TYPE_CHECKING:  # they have moved\n    __getattr__ = load_later(__name__, {moved})")
     package = next(iter(packages.values()))
-    head = f'"""copycat.{package} without await. `make fix` writes this: see tests/blocking/generator.py."""'
+    head = f'"""copycat.{package} without await. `make fix` writes this: see tools/generate/blocking.py."""'
     return tidy("\n".join([head, *imports, *written]))
 
 

@@ -29,7 +29,7 @@ from copycat.testing.simulator.cluster import (
     simulate,
 )
 from copycat.testing.simulator.loop import Trace
-from copycat_trials.search.plan import Mishap, Plan, PlanError, PlanOutcome
+from tools.search.plan import Mishap, Plan, PlanError, PlanOutcome
 
 R = TypeVar("R")
 

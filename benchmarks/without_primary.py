@@ -1,6 +1,6 @@
 """How long PostgreSQL is without a primary when that dies: with Copycat, and with etcd on the same machine, by turns.
 
-`python -m tests.etcd.without_primary [ROUNDS]`: the hosts of the page on Patroni, with its settings.
+`python -m benchmarks.without_primary [ROUNDS]`: the hosts of the page on Patroni, with its settings.
 """
 
 import asyncio
@@ -13,11 +13,11 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from tests.etcd.patroni_page import MEMBERS, Hosts
+
 from benchmarks.benchmark import Options
 from benchmarks.gateway import leader_of
 from benchmarks.peer_servers import ETCD, running
-
-from tests.etcd.patroni_page import MEMBERS, Hosts
 
 Kill = Callable[[], object]
 

@@ -8,7 +8,7 @@ import re
 from pathlib import Path
 from typing import Any, Final
 
-from tests.site.menu import MENU, pages_in
+from tools.site.menu import MENU, pages_in
 
 LEFT_OUT: Final = re.compile(
     r"architecture|changelog|contents|decisions/|files/|internals/|reference/(protocol|python)\.|api/copycat\.blocking\."

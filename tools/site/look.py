@@ -1,4 +1,4 @@
-"""Open every page of the built site in Chromium: `python -m tests.site.look [FOLDER]`, after `make docs`.
+"""Open every page of the built site in Chromium: `python -m tools.site.look [FOLDER]`, after `make docs`.
 
 It reports what is cut off on a phone or a desktop, and links and pictures that lead nowhere. With a folder, it saves a
 screenshot of each page that has a picture there.
@@ -12,8 +12,9 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import unquote, urlsplit
 
-from tests.site.menu import MOVED
 from tests.web.browser import Browser
+
+from tools.site.menu import MOVED
 
 SITE: Final = Path(__file__).parents[2] / "dist" / "manual" / "site"
 WIDTHS: Final = (360, 1280)

@@ -170,7 +170,7 @@ class Trial:
         self._tests = [path.relative_to(ROOT).as_posix() for path in tests]
         self._copies: queue.Queue[Path] = queue.Queue()
         first = directory / "0"
-        for name in ("src", "tests"):
+        for name in ("src", "tests", "tools"):
             shutil.copytree(ROOT / name, first / name, ignore=shutil.ignore_patterns("__pycache__"))
         shutil.copy2(ROOT / "pyproject.toml", first)
         began = time.monotonic()

@@ -15,9 +15,9 @@ from threading import Timer
 from typing import Final
 
 from hatch_build import without_links_to_files
+from tests.releases.released import ROOT
 
 from copycat.util.release import RELEASE
-from tests.releases.released import ROOT
 
 DIST: Final = ROOT / "dist"
 NAME: Final = f"copycat_raft-{RELEASE}"

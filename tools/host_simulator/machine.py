@@ -30,7 +30,7 @@ from copycat.testing.simulator.loop import Host, Streams, VirtualLoop
 from copycat.testing.simulator.network import LinkRule, SimulatedNetwork
 from copycat.testing.simulator.node import DISK_SECONDS, SmallSegments
 from copycat.util.address import Address
-from copycat_trials.shared.disk import DIRECTORY, Directories, Locks, ProcessDisk
+from tools.host_simulator.disk import DIRECTORY, Directories, Locks, ProcessDisk
 
 T = TypeVar("T")
 

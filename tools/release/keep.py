@@ -1,4 +1,4 @@
-"""Keeps what a release stores, for all later ones to open: `python -m tests.releases.keep`, once for each release.
+"""Keeps what a release stores, for all later ones to open: `python -m tools.release.keep`, once for each release.
 
 Makes `stored/COMMIT.tar.xz` for the commits that have none, by their own code: the data that `program.py` writes, and
 `threaded.py` if there is `copycat.blocking`; in `told.json` what they read of them, and what `copycat inspect` says;
@@ -17,9 +17,9 @@ from typing import Any, Final
 from tests.releases.commits import COMMITS
 from tests.releases.released import ROOT, Release, released
 
-STORED: Final = Path(__file__).parent / "stored"
-PROGRAM: Final = Path(__file__).parent / "program.py"
-THREADED: Final = Path(__file__).parent / "threaded.py"
+STORED: Final = ROOT / "tests" / "releases" / "stored"
+PROGRAM: Final = ROOT / "tests" / "releases" / "program.py"
+THREADED: Final = ROOT / "tests" / "releases" / "threaded.py"
 RESOURCES: Final = ("--resources", "tests.releases.program:Tally")
 THREADED_RESOURCES: Final = ("--resources", "tests.releases.threaded:Bank")
 SEEN: Final = (

@@ -52,7 +52,7 @@ def holds(name: str, seconds: int) -> bool:
         f"-rss_limit_mb={MEMORY_MEBIBYTES_MAX}",
         f"-artifact_prefix={FOLDER}/{name}-",
     ]
-    child = [sys.executable, "-c", f"from tests.fuzz.with_atheris import fuzz; fuzz({name!r}, {limits!r})"]
+    child = [sys.executable, "-c", f"from tools.fuzz import fuzz; fuzz({name!r}, {limits!r})"]
     done = subprocess.run(
         child, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace", check=False
     )

@@ -71,7 +71,7 @@ def arguments() -> dict[str, Argument]:
     """Every keyword argument of the owners, by its name."""
     found = dict[str, Argument]()
     for owner in OWNERS:
-        explained = (inspect.getdoc(each) or "" for each in (owner, owner.__init__))  # type: ignore[misc]  # only read
+        explained = (inspect.getdoc(each) or "" for each in (owner, owner.__init__))
         text = " ".join(" ".join(explained).split())
         for name, each in inspect.signature(owner).parameters.items():
             if name not in PARTS and (each.kind is each.KEYWORD_ONLY or owner is copycat.Storage):

@@ -25,10 +25,10 @@ from copycat.testing.simulator.loop import SimulatedClock
 from copycat.util.tasks import TaskOwner
 from copycat_trials.faults import FAULTS as ALL_FAULTS
 from copycat_trials.nemesis import End, Fault, Nemesis, at_random
-from copycat_trials.shared.disk import DIRECTORY
-from copycat_trials.shared.machine import SharedMachine, simulate_machine
 from copycat_trials.workload.work import Site
 from copycat_trials.workload.workload import MACHINES, RUSH, Workload
+from tools.host_simulator.disk import DIRECTORY
+from tools.host_simulator.machine import SharedMachine, simulate_machine
 
 SECONDS = 60.0
 """How long processes come and go."""

@@ -1,0 +1,1 @@
+"""Builds a release, and records the data that each release stores."""

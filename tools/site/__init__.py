@@ -1,0 +1,1 @@
+"""Builds the manual as a site, and generates its reference pages from the code."""
