@@ -9,6 +9,9 @@ from hypothesis import HealthCheck, settings
 
 from copycat.util.lazy_import import spare_collector
 
+# These download the test suites of other projects. `make judges` names them explicitly.
+collect_ignore = ["etcd/test_judges.py", "frameworks/test_judges.py"]
+
 STRANGE = ("COPYCAT_", "NOTIFY_SOCKET", "WATCHDOG_", "FORCE_COLOR", "NO_COLOR", "COLUMNS", "LINES")
 """So begins what the commands read from the environment, beside proxies."""
 
