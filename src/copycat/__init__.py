@@ -1,14 +1,10 @@
 """Copycat: your Python processes agree. Locks, leaders, maps and your own state machines, replicated by Raft."""
 
 import sys
+from typing import TYPE_CHECKING
 
-# When a file of this folder is run, Python looks here first, and would take `collections` and `celery` for others.
-sys.path[:] = [place for place in sys.path if place != __path__[0]]
-
-from typing import TYPE_CHECKING  # noqa: E402  # after that line
-
-from copycat.util.lazy_import import load_later, module_with  # noqa: E402  # after that line
-from copycat.util.release import RELEASE  # noqa: E402  # after that line
+from copycat.util.lazy_import import load_later, module_with
+from copycat.util.release import RELEASE
 
 
 def _place_of_resource(name: str) -> str | None:
@@ -68,6 +64,8 @@ else:
         },
         _place_of_resource,
     )
+    if "asyncio" in sys.modules:  # such a program first names `copycat.open` on its loop, which an import would block
+        __getattr__("open")
 
 __version__ = RELEASE
 

@@ -1,8 +1,14 @@
 """`python -m copycat` is the `copycat` command."""
 
+import os
 import sys
 
-from copycat.cli.main import program
-
 if __name__ == "__main__":
+    # If this file is run by its path, Python searches its folder first, where `collections` hides the standard one.
+    if not __package__:
+        folder = os.path.dirname(os.path.realpath(__file__))
+        sys.path[:] = [place for place in sys.path if os.path.realpath(place) != folder]
+
+    from copycat.cli.main import program
+
     sys.exit(program())

@@ -134,7 +134,11 @@ def module(name: str) -> str:
         text = (SOURCE / path).read_text(encoding="utf-8")
         source = ast.parse(text)
         places |= names_at(source.body, f"copycat.{path.removesuffix('.py').replace('/', '.')}")
-        for_checkers |= names_at([each for node in source.body if isinstance(node, ast.If) for each in node.body], "")
+        guarded = names_at([each for node in source.body if isinstance(node, ast.If) for each in node.body], "")
+        if thing == "open":  # its module postpones annotations and their imports, which this one has no reason to do
+            places = {each: place for each, place in (places | guarded).items() if place != "__future__"}
+        else:
+            for_checkers |= guarded
         found = next(each for each in source.body if getattr(each, "name", "") == thing)
         if isinstance(found, ast.ClassDef):
             written += class_pair(found, text, packages[path])

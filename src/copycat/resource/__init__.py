@@ -6,10 +6,9 @@ the servers: `StateMachine`, `Executor`, `Commit`, `Session`, `Scheduled`. In pr
 and `Query` classes, or plain operation ids.
 """
 
-from typing import TYPE_CHECKING
-
 from copycat.raft.client.in_flight import RefusedError
 from copycat.raft.client.options import Loss
+from copycat.raft.client.submitter import CopycatFuture, HandoverFuture
 from copycat.raft.protocol.operations import Command, ConsistencyLevel, Operation, PersistenceMode, Query
 from copycat.raft.protocol.rights import NO_RIGHT, Right
 from copycat.raft.protocol.state_machine import (
@@ -31,14 +30,6 @@ from copycat.resource.methods import CommandMethod, OperationMethod, QueryMethod
 from copycat.resource.resource import Resource, ResourceContext, Timeout
 from copycat.resource.state import Audience, iter_parts, rows, section
 from copycat.resource.subscription import OnEnd, OnGap, Subscription, hand_over
-from copycat.util.lazy_import import load_later
-
-if TYPE_CHECKING:
-    from copycat.raft.client.submitter import CopycatFuture, HandoverFuture
-else:  # they need asyncio
-    __getattr__ = load_later(
-        __name__, dict.fromkeys(("CopycatFuture", "HandoverFuture"), "copycat.raft.client.submitter")
-    )
 
 __all__ = [
     "NO_RIGHT",

@@ -6,6 +6,9 @@ them. Close-on-exec protects programs that are executed. In a child that continu
 here are disconnected at its first moment. Forks wait while one of them is opened. There is one set of them for the
 process, because a fork copies all of it.
 
+A module that another thread is importing would stay half loaded in the child, and locked forever. So forks also wait
+for Copycat's own imports. None of this happens before `install_fork_hooks` is called.
+
 Only forks made by Python are seen. `HiddenFile` keeps locks from the children of others, and where it cannot, `heirs`
 finds them.
 
@@ -16,28 +19,30 @@ process would write, or give away, what they lead to. So nothing is given by its
 Source: fork(2), openat(2), fchown(2), proc(5).
 """
 
-import _socket
-import concurrent.futures.thread  # noqa: F401  # a fork takes its lock, and that of logging: after it has waited here
+import concurrent.futures.thread  # noqa: F401  # its fork hook and that of logging must be older than ours
 import contextlib
 import os
 import pwd
 import resource
+import socket
 import stat
 import sys
 import threading
+import time
 from _thread import allocate_lock, start_new_thread
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
+from importlib import _bootstrap
 from math import inf
 from operator import call
 from signal import SIG_BLOCK, SIG_SETMASK, pthread_sigmask, valid_signals
 from types import BuiltinFunctionType
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from copycat.errors import ConfigurationError
-from copycat.util.lazy_import import paused_collector, wait_for_loading
+from copycat.util.lazy_import import paused_collector
 
 CLOSE_RANGE: Final = 436
 """The number of this call on every kind of processor that Python runs on, but for Alpha."""
@@ -62,6 +67,13 @@ DESCRIPTORS_KEPT: Final = 256
 """What connections leave to files and to what is dialled: a caller is accepted before it is refused, and a member
 that cannot open a file has to end itself."""
 
+IMPORT_WAIT_SECONDS: Final = 10.0
+"""The longest time that a fork waits for imports."""
+
+PROGRAM_THREADS: Final = ("copycat-listeners", "copycat-function")
+"""Threads that Copycat starts, but that run the program's code, which may import anything for any time."""
+
+_endless_imports: set[str] = set()  # a fork has given up on these modules, and no other fork waits for them
 _own: set[int] = set()
 _no_fork = threading.RLock()
 
@@ -69,6 +81,7 @@ _no_fork = threading.RLock()
 def kept_from_children(opening: Callable[[], int]) -> int:
     """Call what opens a descriptor, and return it. No child gets anything by it, not even one that another thread makes
     meanwhile."""
+    install_fork_hooks()
     with _no_fork:
         descriptor = opening()
         keep_from_children(descriptor)
@@ -77,6 +90,7 @@ def kept_from_children(opening: Callable[[], int]) -> int:
 
 def keep_from_children(descriptor: int) -> None:
     """Children made from now on get nothing by this descriptor, until `forget`."""
+    install_fork_hooks()
     _own.add(descriptor)
 
 
@@ -88,9 +102,9 @@ def forget(descriptor: int) -> None:
 def stop_listening(descriptor: int) -> None:
     """Give up the port also for a child that was made just before `keep_from_children`. To be called before closing."""
     with suppress(OSError):  # in a child it is no socket any more; and some systems know no such end of a listener
-        listener = _socket.socket(fileno=descriptor)
+        listener = socket.socket(fileno=descriptor)
         try:
-            listener.shutdown(_socket.SHUT_RDWR)
+            listener.shutdown(socket.SHUT_RDWR)
         finally:
             listener.detach()
 
@@ -131,14 +145,42 @@ def _lead_nowhere() -> None:
 
 
 def _allow_forks() -> None:
-    with suppress(RuntimeError):  # this module was loaded while the fork waited for that
+    with suppress(RuntimeError):  # the hooks were installed while this fork was in progress
         _no_fork.release()
 
 
-# What is registered last runs first. Threads that load modules may need locks that are taken after the wait for them.
-os.register_at_fork(before=wait_for_loading, after_in_child=_lead_nowhere)
-os.register_at_fork(before=_no_fork.acquire, after_in_parent=_allow_forks, after_in_child=_allow_forks)
-os.register_at_fork(before=wait_for_loading)  # again: before that lock is taken
+@cache
+def install_fork_hooks() -> None:
+    """Protect the children of this process from now on. Python has no way to remove the hooks again."""
+    # The hook that is registered last runs first. An importing thread may need the locks that the other hooks take, so
+    # the fork waits before it takes them. It waits again afterwards, for imports that have begun in the meantime.
+    os.register_at_fork(before=_wait_for_own_imports, after_in_child=_lead_nowhere)
+    os.register_at_fork(before=_no_fork.acquire, after_in_parent=_allow_forks, after_in_child=_allow_forks)
+    os.register_at_fork(before=_wait_for_own_imports)
+
+
+def _wait_for_own_imports() -> None:
+    until = time.monotonic() + IMPORT_WAIT_SECONDS
+    while modules := _own_imports() - _endless_imports:
+        if time.monotonic() > until:
+            _endless_imports.update(modules)
+        time.sleep(0.001)
+
+
+def _own_imports() -> set[str]:
+    """Return the modules that other threads are importing for Copycat: on its own threads, or as a part of it."""
+    # Only the locks of the import system tell which thread imports a module.
+    locks: dict[str, Callable[[], Any]] = getattr(_bootstrap, "_module_locks", {})
+    owners = {name: getattr(lock(), "owner", None) for name, lock in locks.copy().items()}
+    others = {name: owner for name, owner in owners.items() if owner not in (None, threading.get_ident())}
+    if not others:
+        return set()
+    own_threads = {
+        thread.ident
+        for thread in threading.enumerate()
+        if thread.name.startswith("copycat-") and not thread.name.startswith(PROGRAM_THREADS)
+    }
+    return {name for name, owner in others.items() if owner in own_threads or name.startswith("copycat.")}
 
 
 class HiddenFile:

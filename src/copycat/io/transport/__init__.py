@@ -17,7 +17,7 @@ from copycat.util.lazy_import import load_later
 if TYPE_CHECKING:
     from copycat.io.transport.local import LocalRegistry, LocalTransport
     from copycat.io.transport.tcp import NettyTransport, TcpTransport
-else:  # they need asyncio
+else:  # a program loads the transport that it uses
     __getattr__ = load_later(
         __name__,
         {

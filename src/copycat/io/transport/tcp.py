@@ -235,13 +235,6 @@ class TcpTransport(GroupedTransport, Buildable):
             self._credentials.close()
         await super().close()
 
-    def _dialling_context(self) -> ssl.SSLContext | None:
-        """The context of `tls`, for a thread that dials by itself. Warns of a certificate that ends soon."""
-        if self._credentials is None:
-            return None
-        self._credentials.look()
-        return self._credentials.contexts.dialling
-
     def _tls_of_dials(self) -> "_TlsDial | None":
         """The way in which TLS is spoken to a listener; None: not at all."""
         if self._credentials is not None:

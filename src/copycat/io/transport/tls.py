@@ -384,59 +384,17 @@ class NotTlsError(ConnectionError):
     """The server there does not speak TLS, or has hung up on it."""
 
 
-class Cipher:
-    """The TLS of one connection, for a thread that has the socket itself: see `tap`. Its methods raise ssl.SSLError."""
-
-    def __init__(self) -> None:
-        self._tls: ssl.SSLObject | None = None
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-
-    def dial(self, context: ssl.SSLContext, host: str, exchange: Callable[[bytes], bytes]) -> None:
-        """Shake hands with a member. exchange: sends bytes, and waits for some. Raises AuthenticationError, too."""
-        tls = self._tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
-        while True:
-            try:
-                tls.do_handshake()
-            except ssl.SSLWantReadError:
-                self._incoming.write(exchange(self._outgoing.read()))
-            else:
-                break
-        if (error := _why_no_member(principal_of(tls.getpeercert()))) is not None:
-            raise error
-
-    def encrypt(self, data: bytes) -> bytes:
-        """Return what carries these bytes."""
-        cast(ssl.SSLObject, self._tls).write(data)
-        return self._outgoing.read()
-
-    def decrypt(self, data: bytes) -> bytes:
-        """Return what has arrived whole with these bytes."""
-        self._incoming.write(data)
-        read, parts = cast(ssl.SSLObject, self._tls).read, []
-        with suppress(ssl.SSLWantReadError):
-            while self._incoming.pending and (part := read(RECORD_BYTES)):  # none: the other side has said goodbye
-                parts.append(part)
-        return b"".join(parts)
-
-
-def _why_no_member(principal: Principal | None) -> AuthenticationError | None:
-    """Return why a dialler must not talk to a listener with this certificate; None: it is a member's."""
-    if principal is not None and principal.role is Role.MEMBER:
-        return None
-    shown = f"the certificate of {principal}" if principal is not None else "one without a name of Copycat's"
-    return AuthenticationError(f"{NOT_ALLOWED}the server has to show a member's certificate, not {shown}")
-
-
-class TlsLayer(Cipher, asyncio.Transport, asyncio.Protocol):
+class TlsLayer(asyncio.Transport, asyncio.Protocol):
     """The base of both ends of a TLS connection. above: the connection. is_named: certificates have to say whose they
     are."""
 
     def __init__(self, above: FramedConnection, *, is_named: bool) -> None:
-        Cipher.__init__(self)
-        asyncio.Transport.__init__(self)
+        super().__init__()
         self._above = above
         self._is_named = is_named
         self.below: asyncio.Transport
+        self._tls: ssl.SSLObject | None = None
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._receive: Callable[[bytes], object] = self._shake  # what is done with bytes at this stage
 
     # What the connection above calls
@@ -488,6 +446,22 @@ class TlsLayer(Cipher, asyncio.Transport, asyncio.Protocol):
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         return self.below.get_extra_info(name, default)
+
+    # What a `Tap` calls, which has the socket itself. Both raise ssl.SSLError
+
+    def encrypt(self, data: bytes) -> bytes:
+        """Return what carries these bytes."""
+        cast(ssl.SSLObject, self._tls).write(data)
+        return self._outgoing.read()
+
+    def decrypt(self, data: bytes) -> bytes:
+        """Return what has arrived whole with these bytes."""
+        self._incoming.write(data)
+        read, parts = cast(ssl.SSLObject, self._tls).read, []
+        with suppress(ssl.SSLWantReadError):
+            while self._incoming.pending and (part := read(RECORD_BYTES)):  # none: the other side has said goodbye
+                parts.append(part)
+        return b"".join(parts)
 
     # What the socket's transport calls
 
@@ -603,8 +577,12 @@ class DialledTls(TlsLayer):
         super()._shake(data)
 
     def _secured(self) -> None:
-        if self._is_named and (error := _why_no_member(self._above.principal)) is not None:
-            self._give_up(error)
+        principal = self._above.principal
+        if self._is_named and (principal is None or principal.role is not Role.MEMBER):
+            shown = f"the certificate of {principal}" if principal is not None else "one without a name of Copycat's"
+            self._give_up(
+                AuthenticationError(f"{NOT_ALLOWED}the server has to show a member's certificate, not {shown}")
+            )
             return
         self._is_begun = True
         self._above.connection_made(self)  # its hello leaves together with the end of the handshake

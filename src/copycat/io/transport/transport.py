@@ -12,7 +12,8 @@ Every object here belongs to the event loop on which it was made, and is only ca
 import enum
 import os
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, Protocol
+from ssl import SSLContext
+from typing import Any, Protocol
 from urllib.parse import quote, unquote
 
 from msgspec import Struct
@@ -20,12 +21,6 @@ from msgspec import Struct
 from copycat.errors import ConnectError
 from copycat.util.address import Address
 from copycat.util.data_struct import DataStruct
-from copycat.util.lazy_import import class_on_demand
-
-if TYPE_CHECKING:
-    from ssl import SSLContext
-else:
-    SSLContext = class_on_demand("ssl", "SSLContext")
 
 TlsSource = str | os.PathLike[str] | SSLContext
 """A PEM file, a directory, or a context that the program has made itself."""

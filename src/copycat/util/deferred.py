@@ -1,0 +1,135 @@
+"""Builds an object whose modules are not loaded yet, without blocking the running event loop.
+
+`copycat.open()` is a plain function, so it cannot wait for a thread. If it would have to import modules on the event
+loop of the program, it returns a `Deferred`. Opening that object imports the modules on a thread. The object then
+becomes the real one, so later calls pay nothing for it.
+"""
+
+import asyncio
+import sys
+from collections.abc import Callable, Generator, Sequence
+from contextlib import suppress
+from functools import partial
+from importlib import import_module
+from typing import Any, Final, TypeVar, cast
+
+from copycat.errors import CopycatError
+from copycat.util.loop_thread import is_loop_thread, on_own_thread
+
+T = TypeVar("T")
+
+USED_BY_SERVERS: Final = ("uvloop", "ctypes")
+"""Optional modules that are imported on the caller's thread when a server starts and locks its directory."""
+
+
+def build_or_defer(
+    build: Callable[[], T], *, modules: Sequence[str], optional: Sequence[str] = (), classes: Sequence[str]
+) -> T:
+    """Call `build` now, unless that would import modules on the event loop of the program.
+
+    Args:
+        build: Makes an asynchronous context manager that is awaitable and has the coroutines `open` and `close`.
+        modules: The modules that `build` imports.
+        optional: Modules that the object imports when it is opened, if they are installed.
+        classes: The full names of the object's class and of its bases, for `isinstance`.
+    """
+    if asyncio._get_running_loop() is None or is_loop_thread() or all(map(_is_loaded, modules)):
+        return build()
+    return cast(T, Deferred(build, partial(import_all, modules, optional), classes))
+
+
+def import_all(modules: Sequence[str], optional: Sequence[str] = ()) -> None:
+    """Import `modules`, and those of `optional` that are installed."""
+    for name in modules:
+        import_module(name)
+    for name in optional:
+        with suppress(ImportError):
+            import_module(name)
+
+
+def _is_loaded(name: str) -> bool:
+    # A module is in `sys.modules` while another thread still executes it, and an import would wait for that thread.
+    return name in sys.modules and not getattr(sys.modules[name].__spec__, "_initializing", False)
+
+
+class Deferred:
+    """Stands for an object until it is opened. Any other use builds the object at once, on the calling thread."""
+
+    _build: Callable[[], Any]
+    _load: Callable[[], None]
+    _classes: Sequence[str]
+
+    def __init__(self, build: Callable[[], Any], load: Callable[[], None], classes: Sequence[str]) -> None:
+        vars(self).update(_build=build, _load=load, _classes=classes)
+
+    @property  # type: ignore[misc]  # only `_built` assigns it
+    def __class__(self) -> type:
+        """The most specific class that is loaded. `asyncio.wait_for` asks for it, so it must not import anything."""
+        for full_name in self._classes:
+            module, _, name = full_name.rpartition(".")
+            if _is_loaded(module):
+                return cast(type, getattr(sys.modules[module], name))
+        return Deferred
+
+    async def open(self, *arguments: Any, **named: Any) -> Any:
+        """Load the modules, build the object and open it."""
+        await _load(self)
+        return await _built(self).open(*arguments, **named)
+
+    async def close(self) -> None:
+        """Close the object, so that it cannot be opened later."""
+        await _load(self)
+        try:
+            built = _built(self)
+        except (CopycatError, TypeError):
+            return  # the arguments are wrong, so it can never be opened, and `open` says why
+        await built.close()
+
+    async def __aenter__(self) -> Any:
+        await _load(self)
+        return await _built(self).__aenter__()
+
+    async def __aexit__(self, *exception: object) -> Any:
+        return await _built(self).__aexit__(*exception)
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        yield from _load(self).__await__()
+        return (yield from _built(self).__await__())
+
+    def __enter__(self) -> Any:
+        return _built(self).__enter__()
+
+    def __exit__(self, *exception: object) -> Any:
+        return _built(self).__exit__(*exception)
+
+    def __reduce__(self) -> Any:
+        return _built(self).__reduce__()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(_built(self), name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        setattr(_built(self), name, value)
+
+    def __repr__(self) -> str:
+        return f"<{self._classes[0].rpartition('.')[2]}, not opened yet>"
+
+
+async def _load(deferred: Deferred) -> None:
+    if type(deferred) is not Deferred:
+        return
+    try:
+        loading = on_own_thread(deferred._load, "copycat-loading")
+    except RuntimeError:
+        return  # no thread can be started, as in virtual time, so `build` imports the modules itself
+    await loading
+
+
+def _built(deferred: Deferred) -> Any:
+    """Turn `deferred` into the real object, if that has not happened yet, and return it."""
+    if type(deferred) is Deferred:
+        real = deferred._build()
+        # The two share their attributes, because the constructor has handed out bound methods of `real`.
+        object.__setattr__(deferred, "__dict__", vars(real))
+        vars(object)["__class__"].__set__(deferred, type(real))
+    return deferred
