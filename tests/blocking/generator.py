@@ -135,8 +135,8 @@ def module(name: str) -> str:
         source = ast.parse(text)
         places |= names_at(source.body, f"copycat.{path.removesuffix('.py').replace('/', '.')}")
         guarded = names_at([each for node in source.body if isinstance(node, ast.If) for each in node.body], "")
-        if thing == "open":  # its module postpones annotations and their imports, which this one has no reason to do
-            places = {each: place for each, place in (places | guarded).items() if place != "__future__"}
+        if thing == "open":  # its module postpones these imports, which this one has no reason to do
+            places |= guarded
         else:
             for_checkers |= guarded
         found = next(each for each in source.body if getattr(each, "name", "") == thing)

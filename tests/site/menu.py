@@ -18,6 +18,7 @@ MENU: Final[Entries] = [
             *_pages("how-to", "use-celery", "use-django", "use-channels", "limit-rates", "run-postgresql-with-patroni"),
             *_pages("how-to", "write-a-plug-in", "recipes", "handle-errors"),
             "topics/sessions.md",
+            "topics/process.md",
             *_pages("how-to", "use-transactions", "choose-a-consistency-level", "store-your-own-types"),
             *_pages("how-to", "test-your-program", "test-a-state-machine", "test-under-faults"),
         ]

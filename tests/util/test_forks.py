@@ -5,7 +5,6 @@ import gc
 import os
 import socket
 import stat
-import subprocess
 import sys
 import threading
 from collections.abc import Iterator
@@ -23,6 +22,7 @@ from copycat.util import open_files
 from copycat.util import open_files as forks
 from copycat.util.lazy_import import paused_collector
 from copycat.util.open_files import forget, keep_from_children, stop_listening
+from tests import forked
 
 
 @contextmanager
@@ -135,43 +135,67 @@ async def test_a_replica_is_opened_again_while_a_child_of_its_process_lives(tmp_
         return CopycatReplica("a", members, storage=Storage(tmp_path), thread=thread)
 
     async with replica():
-        forked = child()
-        forked.__enter__()
+        alive = child()
+        alive.__enter__()
     try:
         async with replica() as again:
             assert await again.paths() == []
     finally:
-        forked.__exit__(None, None, None)
+        alive.__exit__(None, None, None)
 
 
-LOADING = """
-import copycat.util.open_files, os, sys, threading
-sys.path.insert(0, sys.argv[1])
-sys.begun, sys.forks = threading.Event(), threading.Event()
-os.register_at_fork(before=sys.forks.set)  # which runs before the others
-threading.Thread(target=__import__, args=["slow"]).start()
+FORK_DURING_IMPORT = """
+import os, sys, threading
+import copycat
+from copycat.util import open_files
+
+folder, module, thread = sys.argv[1:]
+sys.path.insert(0, folder)
+copycat.__path__.append(folder)
+copycat.open("copycat://127.0.0.1:1")  # installs the hooks, and dials nothing until it is opened
+open_files.IMPORT_WAIT_SECONDS = 1000
+sys.begun, sys.may_end = threading.Event(), threading.Event()
+threading.Thread(target=__import__, args=[module], name=thread).start()
 sys.begun.wait()
+
+def sleep(seconds):
+    print("waits", flush=True)
+    sys.may_end.set()
+    real_sleep(seconds)
+
+real_sleep, open_files.time.sleep = open_files.time.sleep, sleep
 child = os.fork()
 if not child:
-    import slow
-    os._exit(slow.value)
+    os._exit(getattr(sys.modules[module], "value", 0))
+sys.may_end.set()
 print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
 """
 SLOW = """
 import logging, sys
 sys.begun.set()
-sys.forks.wait()
+sys.may_end.wait()
 logging.getLogger("slow")  # whose lock forks take
 value = 42
 """
 
 
-def test_a_child_can_load_what_another_thread_was_loading(tmp_path: Path) -> None:
-    (tmp_path / "slow.py").write_text(SLOW)
-    done = subprocess.run(
-        [sys.executable, "-c", LOADING, str(tmp_path)], capture_output=True, text=True, check=True, timeout=60
-    )
-    assert done.stdout.split() == ["42"]
+def fork_during_import(folder: Path, module: str, thread: str) -> set[str]:
+    """Return "waits" if the fork waited, and "42" if the child has the whole module, or else "0"."""
+    (folder / "slow.py").write_text(SLOW)
+    command = [sys.executable, "-c", FORK_DURING_IMPORT, str(folder), module, thread]
+    return set(forked.run(command, capture_output=True, text=True, check=True, timeout=60).stdout.split())
+
+
+@pytest.mark.parametrize(("module", "thread"), [("slow", "copycat-loading"), ("copycat.slow", "program")])
+def test_a_fork_waits_for_an_import_of_copycat_which_would_stay_locked_in_the_child(
+    tmp_path: Path, module: str, thread: str
+) -> None:
+    assert fork_during_import(tmp_path, module, thread) == {"waits", "42"}
+
+
+@pytest.mark.parametrize("thread", ["program", "copycat-listeners", "copycat-function_0"])
+def test_a_fork_does_not_wait_for_an_import_of_the_program(tmp_path: Path, thread: str) -> None:
+    assert fork_during_import(tmp_path, "slow", thread) == {"0"}
 
 
 def test_a_child_collects_garbage_though_another_thread_has_paused_that() -> None:

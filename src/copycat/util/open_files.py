@@ -19,8 +19,8 @@ process would write, or give away, what they lead to. So nothing is given by its
 Source: fork(2), openat(2), fchown(2), proc(5).
 """
 
-import concurrent.futures.thread  # noqa: F401  # its fork hook and that of logging must be older than ours
 import contextlib
+import logging  # noqa: F401  # its fork hook takes a lock, and must be older than ours to run after it
 import os
 import pwd
 import resource

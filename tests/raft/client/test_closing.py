@@ -1,0 +1,67 @@
+"""`close()` sends the commands that cannot leave at once, and still ends soon if no server takes them."""
+
+import asyncio
+
+import pytest
+
+from copycat.errors import ClosedError
+from copycat.raft.client import session
+from copycat.raft.client.engine import CLOSE_SECONDS
+from copycat.raft.client.options import ClientState
+from copycat.raft.protocol.entries import SESSION_WINDOW
+from tests.raft.client.loops import Cluster, now, reach, say, virtual
+
+
+@virtual
+async def test_more_commands_than_may_be_in_flight_are_sent_before_the_session_ends() -> None:
+    async with Cluster() as cluster:
+        client = await cluster.client()
+        called = [say(client, str(number)) for number in range(SESSION_WINDOW + 10)]
+        await client.close()
+
+        assert all(await asyncio.gather(*called))
+        assert client.has_left
+
+
+@virtual
+async def test_a_backlog_is_sent_for_as_long_as_results_arrive(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(session, "SESSION_WINDOW", 1)
+    async with Cluster() as cluster:
+        client = await cluster.client(session_timeout=60)
+        (connection,) = cluster.a.connections
+        send = connection.send_many
+        call_later = asyncio.get_running_loop().call_later
+        monkeypatch.setattr(type(connection), "send_many", lambda _, frames: call_later(0.4, send, frames))
+        called = [say(client, str(number)) for number in range(10)]
+        await client.close()
+
+        assert all(await asyncio.gather(*called))
+
+
+@virtual
+async def test_commands_that_are_called_while_the_client_reconnects_are_sent_before_the_session_ends() -> None:
+    async with Cluster() as cluster:
+        client = await cluster.client()
+        cluster.a.hang_up()
+        await reach(client, ClientState.SUSPENDED)
+        called = say(client, "a")
+        await client.close()
+
+        assert await called
+        assert client.has_left
+
+
+@virtual
+async def test_a_backlog_that_no_server_answers_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(session, "SESSION_WINDOW", 1)
+    async with Cluster() as cluster:
+        client = await cluster.client()
+        cluster.a.is_mute = True
+        say(client, "a").add_done_callback(asyncio.Future.exception)
+        unsent = say(client, "b")
+        started = now()
+        await client.close()
+
+        assert now() - started < 2.1 * CLOSE_SECONDS
+        with pytest.raises(ClosedError, match="closed before it was sent"):
+            await unsent

@@ -1,0 +1,189 @@
+"""Importing Copycat changes nothing in the process, and `copycat.open` imports nothing large on the event loop.
+
+Each test starts a real interpreter, because it needs one in which no part of Copycat is loaded.
+"""
+
+import json
+import subprocess
+import sys
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import copycat
+from copycat import blocking
+from copycat.testing.processes import free_ports
+from tests.releases.interface import DOCUMENTED
+
+
+def run(program: str, *arguments: object) -> Any:
+    """Run a program in a new interpreter, and return the JSON that it prints."""
+    command = [sys.executable, "-c", program, *map(str, arguments)]
+    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
+    assert done.returncode == 0, done.stderr
+    return json.loads(done.stdout)
+
+
+RECORD_IMPORTS = """
+import _thread, atexit, gc, importlib, json, os, resource, signal, sys, threading, warnings
+
+effects = set()
+
+def record(module, name, matters=lambda *arguments, **named: True):
+    real = getattr(module, name)
+
+    def recording(*arguments, **named):
+        # Helpers of the standard library act for their caller. A module that is being imported acts for itself.
+        frame = sys._getframe(1)
+        while frame.f_code.co_name != "<module>" and not frame.f_globals["__name__"].startswith("copycat"):
+            frame = frame.f_back
+        if frame.f_globals["__name__"].startswith("copycat") and matters(*arguments, **named):
+            effects.add(f"{frame.f_globals['__name__']} calls {module.__name__}.{name}")
+        return real(*arguments, **named)
+
+    setattr(module, name, recording)
+
+def settings():
+    return {
+        "sys.path": list(sys.path),
+        "environment": dict(os.environ),
+        "collector": (gc.isenabled(), gc.get_threshold(), gc.get_freeze_count(), list(gc.callbacks)),
+        "threads": threading.enumerate(),
+        "signal handlers": [signal.getsignal(number) for number in signal.valid_signals()],
+        "hooks": (sys.excepthook, sys.unraisablehook, threading.excepthook),
+        "limits": (sys.getswitchinterval(), sys.getrecursionlimit(), resource.getrlimit(resource.RLIMIT_NOFILE)),
+    }
+
+package, *modules = sys.argv[1:]
+sys.path.append(package)  # earlier releases removed this entry
+os.getpid = lambda: 1  # the `copycat` command installs signal handlers as the first process of a container
+before = settings()
+for name in dir(gc):
+    if callable(getattr(gc, name)) and not name.startswith("_"):
+        record(gc, name)
+record(threading.Thread, "start")
+record(_thread, "start_new_thread")
+for name in ("signal", "set_wakeup_fd", "pthread_sigmask"):
+    record(signal, name)
+record(os, "register_at_fork", lambda before=None, **_: before is not None)
+# The handler `_end_all` only stops Copycat's own threads, if there are any. Frameworks register handlers of their own.
+record(atexit, "register", lambda call, *_: call.__module__.startswith("copycat") and "_end_all" not in repr(call))
+
+for module in map(importlib.import_module, modules):
+    for name in getattr(module, "__all__", ()):
+        getattr(module, name)
+effects |= {f"{name} changed" for name, value in settings().items() if value != before[name]}
+print(json.dumps(sorted(effects)))
+"""
+
+
+def test_importing_every_public_name_changes_nothing_in_the_process() -> None:
+    plugins = [f"copycat.{name}" for name in ("celery", "channels", "django", "limits") if find_spec(name)]
+
+    assert run(RECORD_IMPORTS, copycat.__path__[0], *DOCUMENTED, *plugins) == []
+
+
+RECORD_LOOP = """
+import json, sys
+
+first, target, options = sys.argv[1], sys.argv[2], json.loads(sys.argv[3])
+__import__(first)
+import asyncio, copycat
+
+on_loop = []
+
+class Recorder:
+    def find_spec(self, name, path, target=None):
+        if asyncio._get_running_loop() in loops:
+            on_loop.append(name)
+
+def load_resources():
+    from copycat import atomic, collections, coordination
+
+    packages = (atomic, collections, coordination)
+    return [getattr(each, name) for each in packages for name in each.__all__ if name.startswith("Distributed")]
+
+async def main():
+    loops.append(asyncio.get_running_loop())
+    async with await asyncio.wait_for(copycat.open(target, **options), 100) as cc:
+        for resource in await asyncio.to_thread(load_resources):
+            await cc.create(resource.__name__, resource)
+
+loops = []
+sys.meta_path.insert(0, Recorder())
+asyncio.run(main())
+print(json.dumps([name for name in on_loop if not name.startswith("encodings.")]))
+"""
+
+
+@pytest.mark.parametrize("place", ["directory", "shared directory", "member", "shared member"])
+def test_opening_a_replica_and_creating_resources_import_nothing_on_the_loop(place: str, tmp_path: Path) -> None:
+    options: dict[str, object] = {"shared": "shared" in place}
+    if "member" in place:
+        options |= {"id": "a", "members": f"a=127.0.0.1:{free_ports(1)[0]}"}
+
+    assert run(RECORD_LOOP, "asyncio", tmp_path, json.dumps(options)) == []
+
+
+def test_a_program_that_imports_copycat_before_asyncio_loads_only_small_modules_on_the_loop() -> None:
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    with blocking.open(id="a", members=f"a={address}"):
+        loaded = run(RECORD_LOOP, "copycat", f"copycat://{address}", "{}")
+
+    large = [name for name in loaded if name.startswith(("copycat.", "msgspec"))]
+    assert [name for name in large if not name.startswith("copycat.util.")] == ["copycat.opening", "copycat.errors"]
+
+
+USE_DEFERRED = """
+import asyncio, json, os, sys
+import copycat
+from copycat.errors import ClosedError, ConfigurationError, UsageError
+
+async def error_of(awaitable):
+    try:
+        await awaitable
+    except Exception as error:
+        return type(error).__name__
+
+async def main():
+    os.chdir(sys.argv[1])
+    early, closed, entered, good, relative = (copycat.open(name) for name in ("early", "a", "b", "c", "relative"))
+    wrong = copycat.open("wrong", timeout=-1)
+    assert "copycat.replica" not in sys.modules
+    try:
+        copycat.open("data", id="a")
+    except ConfigurationError:
+        pass
+    else:
+        raise AssertionError("arguments that do not go together are refused at once")
+
+    from copycat import Copycat
+    assert isinstance(early, Copycat) and "copycat.replica" not in sys.modules
+    os.chdir("/")
+    first, second = await asyncio.gather(relative.open(), relative.open(timeout=60))
+    assert first is second is relative and type(relative) is copycat.CopycatReplica
+    await relative.close()
+
+    early.serializer = serializer = type(relative.serializer)()
+    assert (await early) is early and early.serializer is serializer and early.state == "CONNECTED"
+    await early.close()
+
+    await closed.close()
+    assert await error_of(closed) == "ClosedError"
+    assert await error_of(copycat.open_all(good, wrong)) == "ConfigurationError"
+    assert await error_of(good) == "ClosedError"
+    try:
+        with entered:
+            raise AssertionError("`with` needs `async`")
+    except UsageError:
+        pass
+
+asyncio.run(main())
+print(json.dumps(sorted({"early", "relative", "wrong"}.intersection(os.listdir(sys.argv[1])))))
+"""
+
+
+def test_a_copycat_whose_modules_are_not_loaded_yet_behaves_like_any_other(tmp_path: Path) -> None:
+    assert run(USE_DEFERRED, tmp_path) == ["early", "relative"]
