@@ -53,7 +53,10 @@ asyncio.run(main(*sys.argv[1:]))
 """
 
 
-@pytest.mark.parametrize("ending", ["close", "with", "sys.exit", "exit", "async with"])
+LONG = [pytest.param(ending, marks=pytest.mark.long) for ending in ("with", "sys.exit", "async with")]
+
+
+@pytest.mark.parametrize("ending", ["close", "exit", *LONG])
 def test_started_writes_arrive(ending: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COPYCAT_KEEPER", "0")
     address = f"127.0.0.1:{free_ports(1)[0]}"

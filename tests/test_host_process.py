@@ -118,7 +118,9 @@ print(json.dumps([name for name in on_loop if not name.startswith("encodings.")]
 """
 
 
-@pytest.mark.parametrize("place", ["directory", "shared directory", "member", "shared member"])
+@pytest.mark.parametrize(
+    "place", ["directory", "shared directory", "member", pytest.param("shared member", marks=pytest.mark.long)]
+)
 def test_opening_a_replica_and_creating_resources_import_nothing_on_the_loop(place: str, tmp_path: Path) -> None:
     options: dict[str, object] = {"shared": "shared" in place}
     if "member" in place:

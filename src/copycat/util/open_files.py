@@ -42,6 +42,7 @@ from types import BuiltinFunctionType
 from typing import Any, Final, NamedTuple
 
 from copycat.errors import ConfigurationError
+from copycat.util.clock import SystemClock
 from copycat.util.lazy_import import paused_collector
 
 CLOSE_RANGE: Final = 436
@@ -160,9 +161,10 @@ def install_fork_hooks() -> None:
 
 
 def _wait_for_own_imports() -> None:
-    until = time.monotonic() + IMPORT_WAIT_SECONDS
+    now = SystemClock().monotonic
+    until = now() + IMPORT_WAIT_SECONDS
     while modules := _own_imports() - _endless_imports:
-        if time.monotonic() > until:
+        if now() > until:
             _endless_imports.update(modules)
         time.sleep(0.001)
 
