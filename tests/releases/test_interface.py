@@ -206,7 +206,7 @@ CHANGED = (
     ("raft/protocol/wire.py", "STATUS = 22", "STATUS = 30"),
     ("raft/protocol/operations.py", "EPHEMERAL = 1", "EPHEMERAL = 2"),
     ("collections/map_machine.py", "CLEAR: Final = 7", "CLEAR: Final = 99"),
-    ("raft/client/options.py", "SESSION_TIMEOUT_SECONDS = 5.0", "SESSION_TIMEOUT_SECONDS = 6.0"),
+    ("util/waiting.py", "SESSION_TIMEOUT_SECONDS = 5.0", "SESSION_TIMEOUT_SECONDS = 6.0"),
     ("raft/core/config.py", "election_timeout_ms: int = 500", "election_timeout_ms: int = 600"),
     ("cli/chaos.py", '"--json"', '"--as-json"'),
     ("cli/backup.py", '"cluster_id": cluster', '"cluster": cluster'),

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from copycat.testing.simulator.loop import VirtualLoop
-from copycat.util.deferred import Deferred, build_or_defer
+from copycat.util.deferred import DeferredObject, build_or_defer
 
 MODULE = """
 import threading
@@ -48,7 +48,7 @@ def test_without_an_event_loop_the_object_is_built_at_once() -> None:
 async def test_on_an_event_loop_only_the_first_object_is_deferred() -> None:
     first = thing()
 
-    assert (type(first), repr(first)) == (Deferred, "<Thing, not opened yet>")
+    assert (type(first), repr(first)) == (DeferredObject, "<Thing, not opened yet>")
     assert await first.open() == "copycat-loading"
     assert type(first) is type(thing())
 

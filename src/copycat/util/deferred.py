@@ -1,8 +1,8 @@
 """Builds an object whose modules are not loaded yet, without blocking the running event loop.
 
 `copycat.open()` is a plain function, so it cannot wait for a thread. If it would have to import modules on the event
-loop of the program, it returns a `Deferred`. Opening that object imports the modules on a thread. The object then
-becomes the real one, so later calls pay nothing for it.
+loop of the program, it returns a `DeferredObject`. Opening that object imports the modules on a thread. The object
+then becomes the real one, so later calls pay nothing for it.
 """
 
 import asyncio
@@ -35,7 +35,7 @@ def build_or_defer(
     """
     if asyncio._get_running_loop() is None or is_loop_thread() or all(map(_is_loaded, modules)):
         return build()
-    return cast(T, Deferred(build, partial(import_all, modules, optional), classes))
+    return cast(T, DeferredObject(build, partial(import_all, modules, optional), classes))
 
 
 def import_all(modules: Sequence[str], optional: Sequence[str] = ()) -> None:
@@ -52,7 +52,7 @@ def _is_loaded(name: str) -> bool:
     return name in sys.modules and not getattr(sys.modules[name].__spec__, "_initializing", False)
 
 
-class Deferred:
+class DeferredObject:
     """Stands for an object until it is opened. Any other use builds the object at once, on the calling thread."""
 
     _build: Callable[[], Any]
@@ -69,7 +69,7 @@ class Deferred:
             module, _, name = full_name.rpartition(".")
             if _is_loaded(module):
                 return cast(type, getattr(sys.modules[module], name))
-        return Deferred
+        return DeferredObject
 
     async def open(self, *arguments: Any, **named: Any) -> Any:
         """Load the modules, build the object and open it."""
@@ -115,8 +115,8 @@ class Deferred:
         return f"<{self._classes[0].rpartition('.')[2]}, not opened yet>"
 
 
-async def _load(deferred: Deferred) -> None:
-    if type(deferred) is not Deferred:
+async def _load(deferred: DeferredObject) -> None:
+    if type(deferred) is not DeferredObject:
         return
     try:
         loading = on_own_thread(deferred._load, "copycat-loading")
@@ -125,9 +125,9 @@ async def _load(deferred: Deferred) -> None:
     await loading
 
 
-def _built(deferred: Deferred) -> Any:
+def _built(deferred: DeferredObject) -> Any:
     """Turn `deferred` into the real object, if that has not happened yet, and return it."""
-    if type(deferred) is Deferred:
+    if type(deferred) is DeferredObject:
         real = deferred._build()
         # The two share their attributes, because the constructor has handed out bound methods of `real`.
         object.__setattr__(deferred, "__dict__", vars(real))
