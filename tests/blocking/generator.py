@@ -172,15 +172,14 @@ def package() -> str:
     places = dict(sorted((each, place) for place, names in imports.items() for each in names))
     parts = [
         f'"""{ast.get_docstring(source, clean=False)}"""',
-        "import sys",
         "from typing import TYPE_CHECKING",
         "from copycat.util.lazy_import import load_later",
         "if TYPE_CHECKING:",
         *lines,
         "else:  # a program loads what it uses",
         f"    __getattr__ = load_later(__name__, {places})",
-        '    if "uwsgi" in sys.modules:  # a worker that it forks while a thread loads code waits forever',
-        '        __getattr__("open")',
+        "    # A child that is forked while a thread loads this would wait forever, and no hook guards that yet.",
+        '    __getattr__("open")',
         f"__all__ = {list(places)}",
         "def __dir__() -> list[str]:\n    return __all__",
     ]

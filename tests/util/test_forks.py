@@ -151,6 +151,7 @@ from copycat.util import open_files
 
 folder, module, thread = sys.argv[1:]
 sys.path.insert(0, folder)
+sys.modules.pop(module, None)
 copycat.__path__.append(folder)
 copycat.open("copycat://127.0.0.1:1")  # installs the hooks, and dials nothing until it is opened
 open_files.IMPORT_WAIT_SECONDS = 1000
@@ -181,12 +182,14 @@ value = 42
 
 def fork_during_import(folder: Path, module: str, thread: str) -> set[str]:
     """Return "waits" if the fork waited, and "42" if the child has the whole module, or else "0"."""
-    (folder / "slow.py").write_text(SLOW)
+    (folder / f"{module.rpartition('.')[2]}.py").write_text(SLOW)
     command = [sys.executable, "-c", FORK_DURING_IMPORT, str(folder), module, thread]
     return set(forked.run(command, capture_output=True, text=True, check=True, timeout=60).stdout.split())
 
 
-@pytest.mark.parametrize(("module", "thread"), [("slow", "copycat-loading"), ("copycat.slow", "program")])
+@pytest.mark.parametrize(
+    ("module", "thread"), [("slow", "copycat-loading"), ("copycat.slow", "program"), ("uvloop", "program")]
+)
 def test_a_fork_waits_for_an_import_of_copycat_which_would_stay_locked_in_the_child(
     tmp_path: Path, module: str, thread: str
 ) -> None:

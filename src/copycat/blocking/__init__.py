@@ -5,7 +5,6 @@ with blocking.open("data/") as cc:
     users.put("ann", 41)
 """
 
-import sys
 from typing import TYPE_CHECKING
 
 from copycat.util.lazy_import import load_later
@@ -82,8 +81,8 @@ else:  # a program loads what it uses
             "waits": "copycat.blocking.wrapper",
         },
     )
-    if "uwsgi" in sys.modules:  # a worker that it forks while a thread loads code waits forever
-        __getattr__("open")
+    # A child that is forked while a thread loads this would wait forever, and no hook guards that yet.
+    __getattr__("open")
 __all__ = [
     "BlockingScope",
     "CacheFigures",

@@ -71,6 +71,9 @@ that cannot open a file has to end itself."""
 IMPORT_WAIT_SECONDS: Final = 10.0
 """The longest time that a fork waits for imports."""
 
+ON_DEMAND: Final = ("copycat", "ctypes", "grp", "hashlib", "tempfile", "uvloop")
+"""The packages that Copycat imports when it first needs them, which may be on a thread of the program."""
+
 PROGRAM_THREADS: Final = ("copycat-listeners", "copycat-function")
 """Threads that Copycat starts, but that run the program's code, which may import anything for any time."""
 
@@ -170,7 +173,7 @@ def _wait_for_own_imports() -> None:
 
 
 def _own_imports() -> set[str]:
-    """Return the modules that other threads are importing for Copycat: on its own threads, or as a part of it."""
+    """Return the modules that other threads are importing for Copycat: on its own threads, or on demand."""
     # Only the locks of the import system tell which thread imports a module.
     locks: dict[str, Callable[[], Any]] = getattr(_bootstrap, "_module_locks", {})
     owners = {name: getattr(lock(), "owner", None) for name, lock in locks.copy().items()}
@@ -182,7 +185,7 @@ def _own_imports() -> set[str]:
         for thread in threading.enumerate()
         if thread.name.startswith("copycat-") and not thread.name.startswith(PROGRAM_THREADS)
     }
-    return {name for name, owner in others.items() if owner in own_threads or name.startswith("copycat.")}
+    return {name for name, owner in others.items() if owner in own_threads or name.partition(".")[0] in ON_DEMAND}
 
 
 class HiddenFile:
