@@ -114,7 +114,8 @@ async def main():
 loops = []
 sys.meta_path.insert(0, Recorder())
 asyncio.run(main())
-print(json.dumps([name for name in on_loop if not name.startswith("encodings.")]))
+small = ("encodings.", "concurrent.futures.thread", "queue")  # of the standard library
+print(json.dumps([name for name in on_loop if not name.startswith(small)]))
 """
 
 
