@@ -114,8 +114,7 @@ async def main():
 loops = []
 sys.meta_path.insert(0, Recorder())
 asyncio.run(main())
-small = ("encodings.", "concurrent.futures.thread", "queue")  # of the standard library
-print(json.dumps([name for name in on_loop if not name.startswith(small)]))
+print(json.dumps([name for name in on_loop if not name.startswith("encodings.")]))
 """
 
 

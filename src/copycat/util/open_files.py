@@ -45,6 +45,11 @@ from copycat.errors import ConfigurationError
 from copycat.util.clock import SystemClock
 from copycat.util.lazy_import import paused_collector
 
+# uvloop imports this module. If that happened while a fork waits, its fork hook would release a lock that is not held.
+# It cannot be imported after the main thread has ended.
+with suppress(RuntimeError):
+    import concurrent.futures.thread  # noqa: F401  # only for its hook
+
 CLOSE_RANGE: Final = 436
 """The number of this call on every kind of processor that Python runs on, but for Alpha."""
 UNSHARED: Final = 2
@@ -156,10 +161,6 @@ def _allow_forks() -> None:
 @cache
 def install_fork_hooks() -> None:
     """Protect the children of this process from now on. Python has no way to remove the hooks again."""
-    # uvloop imports this module. If that happened while a fork waits, its hook would release a lock that is not held.
-    with suppress(RuntimeError):  # it cannot be loaded after the main thread has ended
-        import concurrent.futures.thread  # noqa: F401  # only for its hooks
-
     # The hook that is registered last runs first. An importing thread may need the locks that the other hooks take, so
     # the fork waits before it takes them. It waits again afterwards, for imports that have begun in the meantime.
     os.register_at_fork(before=_wait_for_own_imports, after_in_child=_lead_nowhere)
