@@ -134,7 +134,11 @@ def module(name: str) -> str:
         text = (SOURCE / path).read_text(encoding="utf-8")
         source = ast.parse(text)
         places |= names_at(source.body, f"copycat.{path.removesuffix('.py').replace('/', '.')}")
-        for_checkers |= names_at([each for node in source.body if isinstance(node, ast.If) for each in node.body], "")
+        guarded = names_at([each for node in source.body if isinstance(node, ast.If) for each in node.body], "")
+        if thing == "open":  # its module postpones these imports, which this one has no reason to do
+            places |= guarded
+        else:
+            for_checkers |= guarded
         found = next(each for each in source.body if getattr(each, "name", "") == thing)
         if isinstance(found, ast.ClassDef):
             written += class_pair(found, text, packages[path])
@@ -168,15 +172,14 @@ def package() -> str:
     places = dict(sorted((each, place) for place, names in imports.items() for each in names))
     parts = [
         f'"""{ast.get_docstring(source, clean=False)}"""',
-        "import sys",
         "from typing import TYPE_CHECKING",
         "from copycat.util.lazy_import import load_later",
         "if TYPE_CHECKING:",
         *lines,
         "else:  # a program loads what it uses",
         f"    __getattr__ = load_later(__name__, {places})",
-        '    if "uwsgi" in sys.modules:  # a worker that it forks while a thread loads code waits forever',
-        '        __getattr__("open")',
+        "    # A child that is forked while a thread loads this would wait forever, and no hook guards that yet.",
+        '    __getattr__("open")',
         f"__all__ = {list(places)}",
         "def __dir__() -> list[str]:\n    return __all__",
     ]
