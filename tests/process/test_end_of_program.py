@@ -13,13 +13,9 @@ import pytest
 pytestmark = pytest.mark.process
 
 PROGRAM = """
-import atexit, os, sys, threading, time
-
-def tell():  # the last of all: what is registered first is called last
-    print(sorted(each.name for each in threading.enumerate() if not getattr(each, "stands_still", each is main)))
+import os, sys, threading, time
 
 main = threading.current_thread()
-atexit.register(tell)
 
 import asyncio
 import copycat
@@ -27,6 +23,11 @@ from copycat import blocking
 from copycat.blocking import DistributedLock, bridge
 from copycat.util import loop_thread
 
+def end_all_and_tell(end_all=loop_thread._end_all):  # the last of all
+    end_all()
+    print(sorted(each.name for each in threading.enumerate() if not getattr(each, "stands_still", each is main)))
+
+loop_thread._end_all = end_all_and_tell
 loop_thread.LAST_SECONDS = bridge.EXIT_SECONDS = 50  # however busy this machine is
 
 def hold(cc, is_held):

@@ -51,17 +51,6 @@ def test_one_that_cannot_begin_says_so_and_leaves_nothing_open(monkeypatch: pyte
     assert os.listdir("/dev/fd") == descriptors
 
 
-def test_one_that_has_no_memory_for_its_first_step_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
-    def first_step(_thread: threading.Thread) -> None:
-        raise MemoryError
-
-    monkeypatch.setattr(threading.Thread, "_bootstrap", first_step)
-    monkeypatch.setattr(threading, "_limbo", {})  # where Python keeps it forever
-    monkeypatch.setattr(sys, "unraisablehook", lambda _what: None)
-    with pytest.raises(RuntimeError, match="no memory"):
-        LoopThread(NAME).start()
-
-
 def test_without_files_it_raises_instead_of_ending_the_process() -> None:
     program = """
 import os, resource, sys

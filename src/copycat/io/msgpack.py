@@ -65,12 +65,25 @@ def tell_of_zone(kind: str) -> None:
     )
 
 
+def unfrozen(kind: Any) -> Any:
+    """Return `datetime` or `date` for the subclass that freezegun puts in its place, and any other class as it is.
+
+    While the time is frozen, freezegun replaces these two classes in every module, also in this one.
+    """
+    return kind.__base__ if kind.__module__ == "freezegun.api" else kind
+
+
+def _iso_reader(kind: Any) -> Callable[[bytes], Any]:
+    read = unfrozen(kind).fromisoformat
+    return lambda data: read(data.decode())
+
+
 _DURATION: Final = struct.Struct(">iii")
 LEAVES: Final[dict[Any, tuple[int, Callable[[Any], bytes]]]] = {
     Decimal: (DECIMAL, lambda value: str(value).encode()),
     UUID: (UUID_BYTES, lambda value: bytes(value.bytes)),
-    datetime: (DATETIME, _with_offset),
-    date: (DATE, lambda value: value.isoformat().encode()),
+    unfrozen(datetime): (DATETIME, _with_offset),
+    unfrozen(date): (DATE, lambda value: value.isoformat().encode()),
     time: (TIME, _with_offset),
     timedelta: (TIMEDELTA, lambda value: _DURATION.pack(value.days, value.seconds, value.microseconds)),
 }
@@ -78,9 +91,9 @@ LEAF_READERS: Final[dict[int, Callable[[bytes], Any]]] = {
     DECIMAL: lambda data: Decimal(data.decode()),
     BIG_INT: lambda data: int.from_bytes(data, "big", signed=True),
     UUID_BYTES: lambda data: UUID(bytes=data),
-    DATETIME: lambda data: datetime.fromisoformat(data.decode()),
-    DATE: lambda data: date.fromisoformat(data.decode()),
-    TIME: lambda data: time.fromisoformat(data.decode()),
+    DATETIME: _iso_reader(datetime),
+    DATE: _iso_reader(date),
+    TIME: _iso_reader(time),
     TIMEDELTA: lambda data: timedelta(*_DURATION.unpack(data)),
 }
 CORE_TYPES: Final = frozenset({*FLAT, *LEAVES, list, tuple, dict, set, frozenset, object})

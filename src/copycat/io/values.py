@@ -13,8 +13,6 @@ import logging
 import sys
 import threading
 from collections.abc import Callable, Collection
-from datetime import date, datetime, time, timedelta
-from decimal import Decimal
 from functools import cached_property, lru_cache
 from itertools import chain, islice
 from operator import attrgetter
@@ -31,7 +29,6 @@ from typing import (
     get_origin,
     get_type_hints,
 )
-from uuid import UUID
 
 import msgspec
 
@@ -57,6 +54,7 @@ from copycat.io.msgpack import (
     is_flat,
     is_of_signal_handler,
     map_header,
+    unfrozen,
 )
 from copycat.io.registry import (
     Registration,
@@ -74,7 +72,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 _NAN: Final = float("nan")
-_BUILT_IN_TYPES: Final = (bytes, bytearray, datetime, date, time, timedelta, UUID, Decimal)
+_BUILT_IN_TYPES: Final = (bytes, bytearray, *LEAVES)
 _VALUE_TYPES: Final = (
     "str, bytes, int, float, bool, list, tuple, dict, set, frozenset, Decimal, UUID, datetime, date, time, timedelta, "
     "dataclasses, msgspec Structs and registered types"
@@ -270,6 +268,8 @@ class ValueEncoding:
             if self._names_enums and isinstance(value, enum.Enum) and _has_plain_values(kind):
                 member_name(value)  # refuses a combination of flags, which could not be read
                 return value.value
+            if (leaf := LEAVES.get(unfrozen(kind))) is not None:
+                return msgspec.msgpack.Ext(leaf[0], leaf[1](value))
             raise SerializationError(_refusal(value))
         body: Any
         if registration.serializer is not None or is_serializable(kind):

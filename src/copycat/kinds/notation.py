@@ -42,6 +42,7 @@ from copycat.io.msgpack import (
     UUID_BYTES,
     array_header,
     map_header,
+    unfrozen,
 )
 from copycat.io.serializer import decode_key, encode_key
 
@@ -53,8 +54,8 @@ _SEQUENCES: Final = {TUPLE: "$tuple", SET: "$set", FROZENSET: "$frozenset"}
 _LEAVES: Final[dict[str, tuple[Any, Callable[[str], Any]]]] = {
     "$decimal": (Decimal, Decimal),
     "$uuid": (UUID, UUID),
-    "$datetime": (datetime, datetime.fromisoformat),
-    "$date": (date, date.fromisoformat),
+    "$datetime": (unfrozen(datetime), datetime.fromisoformat),
+    "$date": (unfrozen(date), date.fromisoformat),
     "$time": (time, time.fromisoformat),
 }
 _MARKS: Final = {LEAVES[kind][0]: mark for mark, (kind, _) in _LEAVES.items()}

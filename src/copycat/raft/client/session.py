@@ -10,6 +10,9 @@ A command that is in no batch yet has no number and was never sent, so it can be
 without space refuses commands until it has some. If no copy of a refused batch can be left anywhere, the batch is taken
 apart again.
 
+A session that may have expired is `suspect`: commands are held back until a keep-alive confirms it. If it has ended,
+those that were called since the suspicion began move to the next session. They were never sent, so that is safe.
+
 Drive the session with `command` and `query`, `receive` for each frame, and `suspend` when the connection is lost. After
 any of these, send what `take_frames` returns, and call it again at `due`. Times are seconds on any clock that never
 goes back.
@@ -78,6 +81,7 @@ NONCE_BYTES = 16
 IN_FLIGHT_BYTES_MAX = 16 << 20
 """A server takes no more frames at once than fit its buffers: beyond this, batches wait for earlier answers."""
 
+STAMP_SECONDS = 2e-6  # the stamp of a keep-alive is rounded down by less than this
 PATIENT_SECONDS = 1.0  # sessions with a shorter timeout cannot wait
 
 UNKNOWN_SESSION = "the servers do not know it: it expired while they did not hear this client, or is another user's"
@@ -96,10 +100,11 @@ class ClientSession:
     """
 
     __slots__ = (
-        "_backoff", "_bytes_max", "_count_max", "_floor", "_in_flight", "_in_flight_bytes", "_is_awaited", "_name",
-        "_new_nonce", "_nonce", "_operations", "_outbox", "_registering_at", "_resend_from", "_retry_at", "_secret",
-        "_timeout_ms", "_tokens", "ack", "events", "id", "is_bound", "is_leaving", "is_lent", "is_ready",
-        "keep_alive", "last_sent", "notice", "obstacle", "queries",
+        "_backoff", "_bytes_max", "_count_max", "_floor", "_in_flight", "_in_flight_bytes", "_is_awaited", "_movable",
+        "_moves_commands", "_name", "_new_nonce", "_nonce", "_operations", "_outbox", "_registering_at", "_resend_from",
+        "_retry_at", "_secret", "_suspected_at", "_timeout_ms", "_tokens", "ack", "before_commands", "events", "id",
+        "is_bound", "is_leaving", "is_lent", "is_ready", "is_suspect", "keep_alive", "last_sent", "notice", "obstacle",
+        "queries",
     )  # fmt: skip
 
     def __init__(
@@ -120,6 +125,13 @@ class ClientSession:
         self.is_bound = False  # and has confirmed the session
         self.is_leaving = False  # nothing unsent leaves any more
         self.is_lent = False  # nothing may be called or sent before `take_back`
+        self.is_suspect = False  # no command is sent until a keep-alive confirms the session
+        self.before_commands: Callable[[], object] = (
+            int  # may call `suspect`; once for those that leave together
+        )
+        self._suspected_at = inf
+        self._moves_commands = False
+        self._movable = 0  # so many of the unsent commands, at their end, move to the next session
         self.obstacle = ""  # why a leader refused commands, until one is executed
         self.queries = Queries(Backoff(RETRY_SECONDS_MIN, RETRY_SECONDS_MAX, random=random), bytes_max)
         self.keep_alive = KeepAlive(timeout_ms / 1000)
@@ -151,12 +163,32 @@ class ClientSession:
 
     def command(self, operation: bytes, token: Token) -> None:
         """A command was called; `token` comes back with its result."""
+        if not (self._operations and self.is_ready):
+            self.before_commands()
         self._operations.append(operation)
         self._tokens.append(token)
+        if self._moves_commands:
+            self._movable += 1
 
     def query(self, operation: bytes, token: Token, consistency: int) -> None:
         """A query was called; `token` comes back with its result."""
         self.queries.add(operation, token, consistency, self.last_sent + len(self._tokens))
+
+    def suspect(self, now: float, *, moves_commands: bool) -> None:
+        """Hold back commands until a keep-alive, which is sent now, confirms the session.
+
+        With `moves_commands`, those that are called from now on move to the next session if this one ends.
+        """
+        self.is_suspect = True
+        self._suspected_at = now
+        self._moves_commands = moves_commands
+        if self.is_ready:
+            self._outbox.append(self._keep_alive(now))
+
+    def _end_suspicion(self) -> None:
+        self.is_suspect = False
+        self._moves_commands = False
+        self._movable = 0
 
     def leave(self) -> None:
         """End the session in order, after everything sent so far. Nothing unsent leaves any more."""
@@ -181,7 +213,7 @@ class ClientSession:
             frames += self.take_keep_alive(now)
         if now >= self.events.ask_at:
             frames.append(self.events.ask(self.id, now))
-        if self._operations and self._retry_at == inf and not self.is_leaving:
+        if self._operations and self._retry_at == inf and not (self.is_leaving or self.is_suspect):
             frames += self.take_commands(now)
         if self.queries.to_send or now >= self.queries.retry_at:
             frames += self.queries.take_frames(self.id, self.last_sent, self.floor, now)
@@ -220,7 +252,13 @@ class ClientSession:
     @property
     def is_patient(self) -> bool:
         """Whether a keep-alive may wait for a moment."""
-        return self.is_bound and not self._is_awaited and self.keep_alive.timeout >= PATIENT_SECONDS
+        is_urgent = self._is_awaited or self.is_suspect
+        return self.is_bound and not is_urgent and self.keep_alive.timeout >= PATIENT_SECONDS
+
+    @property
+    def awaits_confirmation(self) -> bool:
+        """Whether commands wait only for a server to confirm this session, or to begin the next."""
+        return self.is_ready and bool(self._operations) and (self.is_suspect or not self.id)
 
     @property
     def is_waiting(self) -> bool:
@@ -496,6 +534,8 @@ class ClientSession:
         if stamp is None:
             return []
         self.keep_alive.kept(stamp)
+        if self.is_suspect and self.keep_alive.confirmed_at + STAMP_SECONDS >= self._suspected_at:
+            self._end_suspicion()
         self.is_bound = True
         return [KeptAlive()]
 
@@ -560,9 +600,18 @@ class ClientSession:
                 ended.refused += batch.tokens
             else:
                 ended.unsent += batch.tokens
-        ended.unsent += self._tokens
+        failed = len(self._tokens) - (0 if self.is_leaving else self._movable)
+        ended.unsent += self._tokens[:failed]
         outcomes.append(ended)
+        operations = self._operations[failed:]
+        tokens = self._tokens[failed:]
+        # A query must still see the moved commands that were called before it.
+        sequences = [max(0, group.sequence - self.last_sent - failed) for group in self.queries.groups]
         self._start_anew()
+        self._operations = operations
+        self._tokens = tokens
+        for group, sequence in zip(self.queries.groups, sequences, strict=True):
+            group.sequence = sequence
         return outcomes
 
     def _start_anew(self) -> None:
@@ -575,7 +624,7 @@ class ClientSession:
         self._retry_at = inf
         self._in_flight.clear()
         self._in_flight_bytes = 0
-        self._operations, self._tokens = [], []
+        self._end_suspicion()
         self.queries.forget_sequences()
         self._outbox = [self._register()] if self.is_ready and not self.is_leaving else []
 
@@ -597,6 +646,7 @@ class ClientSession:
     def withdraw(self, is_withdrawn: Callable[[Token], bool]) -> None:
         """Take back unsent commands: they will not be sent."""
         kept = [not is_withdrawn(token) for token in self._tokens]
+        self._movable = sum(kept[len(kept) - self._movable :])
         first = self.last_sent + 1
         self.queries.withdrawn([first + at for at, is_kept in enumerate(kept) if not is_kept])
         self._operations = [each for each, is_kept in zip(self._operations, kept, strict=True) if is_kept]
@@ -616,7 +666,7 @@ class ClientSession:
 
     def lend(self) -> LentSession | None:
         """Let a thread make calls until `take_back`; None unless the session stands, with nothing under way."""
-        if self.is_waiting or self.is_busy or self._outbox or self.obstacle or not self.is_bound:
+        if self.is_waiting or self.is_busy or self._outbox or self.obstacle or self.is_suspect or not self.is_bound:
             return None
         self.is_lent = True
         return LentSession(self.id, self.last_sent, self.queries.last_request, self.floor, self.events.index)
@@ -631,6 +681,7 @@ class ClientSession:
     def count_as_sent(self, sent_at: float) -> None:
         """The only call since `take_back` has left before, no earlier than `sent_at`, in the same frame."""
         self.take_commands(sent_at)
+        self._movable = 0
         self.queries.take_frames(self.id, self.last_sent, self.floor, sent_at)
 
 
