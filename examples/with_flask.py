@@ -1,0 +1,32 @@
+"""Flask's development server, whose reloader runs this file in two processes:
+
+python with_flask.py
+"""
+
+import os
+from threading import Thread
+
+from flask import Flask
+from werkzeug.serving import is_running_from_reloader
+
+from copycat import blocking
+from copycat.blocking import DistributedLeaderElection
+from copycat.coordination import Term
+
+app = Flask(__name__)
+
+
+def job(term: Term) -> None:
+    while not term.wait(1):
+        print(f"worker {os.getpid()} works", flush=True)
+
+
+def take_part() -> None:
+    with blocking.open("data/", shared=True) as cc:
+        cc.create("job", DistributedLeaderElection).keep(job)
+
+
+if __name__ == "__main__":
+    if is_running_from_reloader():  # only in the child, which restarts after each edit
+        Thread(target=take_part, daemon=True).start()
+    app.run(port=int(os.environ.get("PORT", "5000")), debug=True)
