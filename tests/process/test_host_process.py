@@ -1,0 +1,274 @@
+"""Copycat works after the main thread has ended, in `atexit` handlers, and in a process that was frozen."""
+
+import asyncio
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+from textwrap import dedent
+
+import pytest
+
+from copycat import blocking
+from copycat.blocking import DistributedMap, DistributedQueue
+from copycat.blocking.function_threads import FunctionThreads
+from copycat.util.loop_thread import THREADS_NEED_MAIN, OwnThread
+from tests import forked
+from tests.process.support import ProcessCluster
+
+pytestmark = pytest.mark.process
+needs_late_threads = pytest.mark.skipif(THREADS_NEED_MAIN, reason="this Python starts no thread at its end")
+
+HEAD = """
+import asyncio, atexit, os, shutil, sys, threading
+
+def after_main(work):
+    threading.Thread(target=lambda: (threading.main_thread().join(), work())).start()
+"""
+
+
+def run(program: str, directory: Path, *, is_fresh: bool = False) -> list[str]:
+    """Run a program that must end quietly, and return its lines. In a fresh one, Copycat is not imported yet."""
+    command = [sys.executable, "-c", HEAD + dedent(program)]
+    start = subprocess.run if is_fresh else forked.run
+    done = start(command, cwd=directory, capture_output=True, text=True, timeout=100)
+    assert not done.stderr, done.stderr
+    assert done.returncode == 0
+    return done.stdout.splitlines()
+
+
+# -- the end of the program --------------------------------------------------------------------------------------------
+
+USES = {
+    "blocking": """
+        def use():
+            from copycat import blocking
+            print(blocking.open("data", shared=True).create("n", blocking.DistributedCounter).add())
+        """,
+    "asyncio": """
+        async def main():
+            import copycat
+            from copycat.atomic import DistributedCounter
+            from copycat.portable import export_state, import_state
+            async with copycat.open("data", shared=True) as cc:
+                count = await (await cc.create("n", DistributedCounter)).add()
+                await export_state(cc, "export")
+            async with copycat.open("copy") as cc:
+                await import_state(cc, "export")
+            print(count)
+        def use():
+            asyncio.run(main())
+        """,
+    "limits": """
+        def use():
+            from copycat.limits import CopycatStorage
+            print(CopycatStorage("copycat://" + os.path.abspath("data")).incr("n", 60))
+        """,
+}
+
+
+@needs_late_threads
+@pytest.mark.parametrize("when", ["after_main", "atexit.register"])
+@pytest.mark.parametrize("api", USES)
+def test_the_first_open_may_come_after_the_main_thread_has_ended(api: str, when: str, tmp_path: Path) -> None:
+    assert run(dedent(USES[api]) + f"{when}(use)", tmp_path) == ["1"]
+
+
+def test_handlers_that_were_registered_before_and_after_the_open_can_use_it(tmp_path: Path) -> None:
+    program = """
+        atexit.register(lambda: print(counter.add(), lock.try_lock()))
+        from copycat import blocking
+        cc = blocking.open("data", shared=True)
+        counter = cc.create("n", blocking.DistributedCounter)
+        lock = cc.create("lock", blocking.DistributedLock)
+        cc.create("lock", blocking.DistributedLock).lock()
+        atexit.register(lambda: print(counter.add()))
+        """
+    assert run(program, tmp_path) == ["1", "2 None"]
+
+
+@needs_late_threads
+def test_what_a_handler_opens_and_starts_is_sent_and_closed(tmp_path: Path) -> None:
+    program = """
+        from copycat import blocking
+        @atexit.register
+        def use():
+            cc = blocking.open("data", session_timeout=60)
+            cc.create("lock", blocking.DistributedLock).lock()
+            cc.create("map", blocking.DistributedMap).start.put("key", 1)
+        """
+    run(program, tmp_path)
+    with blocking.open(tmp_path / "data") as cc:
+        assert cc.create("map", DistributedMap).get("key") == 1
+        assert cc.create("lock", blocking.DistributedLock).try_lock() is not None
+
+
+def test_started_writes_arrive_before_an_older_handler_runs(tmp_path: Path) -> None:
+    program = """
+        atexit.register(lambda: print(all(write.is_done for write in writes)))
+        from copycat import blocking
+        blocking.bridge.EXIT_SECONDS = 50
+        entries = blocking.open("data").create("map", blocking.DistributedMap)
+        writes = [entries.start.put(key, 1) for key in range(100)]
+        """
+    assert run(program, tmp_path) == ["True"]
+
+
+@pytest.mark.parametrize("shared", [False, True])
+def test_a_handler_may_remove_the_directory_of_a_copycat_that_is_still_open(shared: bool, tmp_path: Path) -> None:
+    program = f"""
+        atexit.register(shutil.rmtree, "data")
+        from copycat import blocking
+        blocking.open("data", shared={shared}).create("n", blocking.DistributedCounter).add()
+        """
+    run(program, tmp_path)
+    assert not (tmp_path / "data").exists()
+
+
+def test_the_default_executor_of_copycat_s_loop_outlives_the_main_thread(tmp_path: Path) -> None:
+    program = """
+        from copycat import blocking
+        cc = blocking.open("data")
+        after_main(lambda: cc._bridge.wait(asyncio.to_thread, print, "done"))
+        """
+    assert run(program, tmp_path) == ["done"]
+
+
+# -- queue workers -----------------------------------------------------------------------------------------------------
+
+
+def test_a_queue_worker_outlives_the_main_thread(tmp_path: Path) -> None:
+    program = """
+        from copycat import blocking
+        cc = blocking.open("data")
+        jobs = cc.create("jobs", blocking.DistributedQueue)
+        done = threading.Semaphore(0)
+        threading.Thread(target=jobs.run, args=(lambda job: done.release(),), kwargs={"at_once": 2}).start()
+        jobs.put(0)
+        done.acquire()
+
+        @after_main
+        def put_more():
+            with cc:
+                for item in range(3):
+                    jobs.put(item)
+                print(all(done.acquire(timeout=20) for _ in range(3)))
+        """
+    assert run(program, tmp_path) == ["True"]
+
+
+def test_a_daemon_worker_finishes_its_item_at_exit_and_costs_the_others_no_attempt(tmp_path: Path) -> None:
+    program = """
+        import time
+        from copycat import blocking
+        from copycat.util.loop_thread import closing_at_exit
+        blocking.bridge.EXIT_SECONDS = 50
+        jobs = blocking.open("data").create("jobs", blocking.DistributedQueue)
+        for item in range(3):
+            jobs.put(item)
+        has_begun = threading.Event()
+
+        def work(job):
+            has_begun.set()
+            while len(closing_at_exit) > 1:  # until the end of the program waits for this
+                time.sleep(0.001)
+            time.sleep(0.01)
+            print(job.item)
+
+        threading.Thread(target=jobs.run, args=(work,), daemon=True).start()
+        has_begun.wait()
+        """
+    assert run(program, tmp_path) == ["0"]
+    with blocking.open(tmp_path / "data") as cc:
+        jobs = cc.create("jobs", DistributedQueue)
+        assert [(each.item, each.attempts) for each in jobs.waiting()] == [(1, 0), (2, 0)]
+
+
+def refuse(_thread: OwnThread) -> None:
+    raise RuntimeError("can't start new thread")
+
+
+def test_a_worker_without_a_thread_fails_before_it_takes_an_item(monkeypatch: pytest.MonkeyPatch) -> None:
+    with blocking.open() as cc:
+        jobs = cc.create("jobs", DistributedQueue)
+        jobs.put("item")
+        monkeypatch.setattr(OwnThread, "start", refuse)
+
+        with pytest.raises(RuntimeError, match="can't start new thread"):
+            jobs.run(lambda _job: cc.close())
+
+        assert [each.attempts for each in jobs.waiting()] == [0]
+
+
+async def test_calls_wait_for_a_thread_if_no_other_can_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    done: list[int] = []
+    with FunctionThreads(done.append) as threads:
+        monkeypatch.setattr(OwnThread, "start", refuse)
+        await asyncio.gather(*map(threads.work, range(20)))
+
+    assert done == list(range(20))
+
+
+# -- a frozen process --------------------------------------------------------------------------------------------------
+
+FUNCTION = """
+import asyncio, os, signal, sys
+import copycat
+from copycat import blocking
+from copycat.atomic import DistributedCounter
+from copycat.limits import CopycatStorage
+
+url, api = sys.argv[1:]
+if api == "asyncio":
+    loop = asyncio.new_event_loop()
+    async def begin():
+        return await (await copycat.open(url, session_timeout=1)).create(api, DistributedCounter)
+    async def add():
+        return await counter.add()
+    counter = loop.run_until_complete(begin())
+    count = lambda: loop.run_until_complete(add())
+elif api == "blocking":
+    count = blocking.open(url, session_timeout=1).create(api, blocking.DistributedCounter).add
+else:
+    storage = CopycatStorage(url, open={"session_timeout": 1}, socket_timeout=60)
+    count = lambda: storage.incr(api, 600)
+for _ in range(20):  # until the thread has the socket
+    last = count()
+sys.setswitchinterval(1)  # so that the call is ahead of the loop's timer
+os.kill(os.getpid(), signal.SIGSTOP)
+print(count() - last, flush=True)
+os._exit(0)
+"""
+
+
+def is_stopped(process: "subprocess.Popen[str]") -> bool:
+    return Path(f"/proc/{process.pid}/stat").read_text().rpartition(")")[2].split()[0] == "T"
+
+
+async def has_sessions(cluster: ProcessCluster) -> bool:
+    summary = await cluster.wait_for_leader()
+    return bool(summary["members"][summary["leader"]]["sessions"])
+
+
+@pytest.mark.long
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+async def test_the_first_write_after_a_freeze_is_applied_once(tmp_path: Path) -> None:
+    cluster = ProcessCluster(tmp_path, 1)
+    with ExitStack() as ends:
+        ends.callback(cluster.kill)
+        cluster.start()
+        await cluster.wait_for_leader()
+        functions = []
+        for api in ("asyncio", "blocking", "limits"):
+            command = [sys.executable, "-c", FUNCTION, f"copycat://{cluster.addresses}", api]
+            functions.append(ends.enter_context(forked.Popen(command, stdout=subprocess.PIPE, text=True)))
+            ends.callback(functions[-1].kill)
+        async with asyncio.timeout(100):
+            while not all(map(is_stopped, functions)) or await has_sessions(cluster):
+                await asyncio.sleep(0.1)
+        for each in functions:
+            each.send_signal(signal.SIGCONT)
+
+        assert [each.communicate(timeout=100)[0] for each in functions] == ["1\n"] * 3

@@ -1,0 +1,197 @@
+"""Calls of a client whose process was frozen for longer than its session lasts. In virtual time."""
+
+import asyncio
+from collections.abc import Callable
+
+import pytest
+
+from copycat.errors import IndeterminateError, SessionExpiredError
+from copycat.raft.client.client import RaftClient
+from copycat.raft.client.options import Recovery
+from copycat.raft.protocol.wire import Tag
+from tests.raft.client.loops import Cluster, ask, now, say, turn, virtual
+from tests.raft.client.test_engine_losses import TIMEOUT, jump
+
+PAUSE = 3 * TIMEOUT
+
+
+class Clock:
+    """The loop's time, and the pauses that it has missed."""
+
+    def __init__(self) -> None:
+        self.asleep = 0.0
+        self.stepped = 0.0
+
+    def monotonic(self) -> float:
+        return now()
+
+    def boottime_ms(self) -> int:
+        return round((now() + self.asleep) * 1000)
+
+    def wall_ms(self) -> int:
+        return round((now() + self.asleep + self.stepped) * 1000)
+
+
+def stop_process(_clock: Clock) -> None:
+    jump(PAUSE)
+
+
+def suspend_machine(clock: Clock) -> None:
+    clock.asleep += PAUSE
+
+
+def restore_snapshot(clock: Clock) -> None:
+    clock.stepped += PAUSE
+
+
+Freeze = Callable[[Clock], None]
+freezes = pytest.mark.parametrize("freeze", [stop_process, suspend_machine, restore_snapshot])
+
+
+def expire(cluster: Cluster, client: RaftClient) -> None:
+    """End the session. The client learns of it from the answer to its next frame."""
+    cluster.model.end(client.session_id)
+
+
+@freezes
+@virtual
+async def test_calls_after_a_freeze_succeed_in_order_in_the_next_session(freeze: Freeze) -> None:
+    async with Cluster() as cluster:
+        client = await cluster.client(clock=(clock := Clock()))
+        first = client.session_id
+        await say(client, "before")
+        freeze(clock)
+        expire(cluster, client)
+
+        _, _, seen = await asyncio.gather(say(client, "a"), say(client, "b"), ask(client))
+
+        assert list(cluster.model.executed) == ["before", "a", "b"]
+        assert seen == 3
+        assert client.session_id != first
+
+
+@virtual
+async def test_a_query_waits_for_the_commands_that_have_moved() -> None:
+    async with Cluster() as cluster:
+        client = await cluster.client()
+        jump(PAUSE)
+        expire(cluster, client)
+        cluster.model.is_full = True
+        command = say(client, "a")
+        query = ask(client)
+        await asyncio.sleep(1)
+        cluster.model.is_full = False
+
+        assert await query == 1
+        await command
+
+
+@freezes
+@virtual
+async def test_a_session_that_has_survived_takes_the_call(freeze: Freeze) -> None:
+    async with Cluster() as cluster:
+        client = await cluster.client(clock=(clock := Clock()))
+        first = client.session_id
+        freeze(clock)
+        began = now()
+
+        await say(client, "a")
+
+        assert client.session_id == first
+        assert now() - began < 0.01
+
+
+@virtual
+async def test_a_step_of_the_wall_clock_loses_no_lock() -> None:
+    async with Cluster() as cluster:
+        client = await cluster.client(clock=(clock := Clock()))
+        losses: list[object] = []
+        client.on_loss(losses.append)
+        restore_snapshot(clock)
+
+        await say(client, "a")
+
+        assert losses == []
+
+
+@freezes
+@virtual
+async def test_a_command_in_flight_stays_indeterminate_and_is_not_repeated(freeze: Freeze) -> None:
+    async with Cluster() as cluster:
+        client = await cluster.client(clock=(clock := Clock()))
+        cluster.a.drop = lambda frame: frame[0] == Tag.RESULTS
+        in_flight = say(client, "in flight")
+        await turn()
+        cluster.a.drop = lambda _frame: False
+        freeze(clock)
+        expire(cluster, client)
+
+        await say(client, "after")
+
+        assert isinstance(in_flight.exception(), IndeterminateError)
+        assert list(cluster.model.executed) == ["in flight", "after"]
+
+
+@virtual
+async def test_only_commands_that_were_called_after_the_loss_move() -> None:
+    async with Cluster() as cluster:
+        client = await cluster.client()
+        await cluster.a.close()
+        await turn()
+        before = say(client, "before", timeout=None)
+        await asyncio.sleep(PAUSE)
+        expire(cluster, client)
+        after = say(client, "after", timeout=None)
+        timed_out = say(client, "timed out", timeout=0.1)
+        await asyncio.wait([timed_out])
+        await cluster.a.open()
+
+        await after
+
+        assert isinstance(before.exception(), SessionExpiredError)
+        assert timed_out.exception() is not None
+        assert list(cluster.model.executed) == ["after"]
+
+
+@virtual
+async def test_the_call_of_a_body_that_the_loss_cancels_does_not_move() -> None:
+    async with Cluster() as cluster:
+        client = await cluster.client()
+        jump(PAUSE)
+        expire(cluster, client)
+        write = say(client, "under the lock")
+        client.on_loss(lambda _loss: write.cancel())
+
+        await say(client, "other")
+
+        assert list(cluster.model.executed) == ["other"]
+
+
+@virtual
+async def test_a_client_that_closes_with_its_session_does_not_apply_the_call() -> None:
+    async with Cluster() as cluster:
+        client = await cluster.client(recovery=Recovery.CLOSE)
+        jump(PAUSE)
+        expire(cluster, client)
+
+        with pytest.raises(SessionExpiredError):
+            await say(client, "a")
+        await client.close()
+
+        assert cluster.model.executed == {}
+
+
+@pytest.mark.parametrize("has_expired", [False, True])
+@virtual
+async def test_closing_sends_a_call_that_waits_for_the_session(has_expired: bool) -> None:
+    async with Cluster() as cluster:
+        client = await cluster.client()
+        jump(PAUSE)
+        if has_expired:
+            expire(cluster, client)
+        write = say(client, "a")
+
+        await client.close()
+
+        assert write.result() == cluster.model.executed["a"]
+        assert cluster.model.sessions == {}
