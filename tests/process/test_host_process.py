@@ -266,7 +266,7 @@ async def test_the_first_write_after_a_freeze_is_applied_once(tmp_path: Path) ->
             functions.append(ends.enter_context(forked.Popen(command, stdout=subprocess.PIPE, text=True)))
             ends.callback(functions[-1].kill)
         async with asyncio.timeout(100):
-            while not all(map(is_stopped, functions)) or await has_sessions(cluster):
+            while not all(map(is_stopped, functions)) or await has_sessions(cluster):  # noqa: ASYNC110  # other processes
                 await asyncio.sleep(0.1)
         for each in functions:
             each.send_signal(signal.SIGCONT)
