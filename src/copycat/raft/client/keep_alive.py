@@ -1,4 +1,4 @@
-"""When a session needs a keep-alive, and until when it certainly lives.
+"""The times of a session: when it needs a keep-alive, and until when it certainly lives.
 
 A command keeps its session alive like a keep-alive does, so only quiet sessions need keep-alives. Both count
 from the moment when the client *sent* them. The leader received them later, so the session cannot have expired
