@@ -69,7 +69,7 @@ USES = {
 
 
 @needs_late_threads
-@pytest.mark.parametrize("when", ["after_main", "atexit.register"])
+@pytest.mark.parametrize("when", ["after_main", pytest.param("atexit.register", marks=pytest.mark.long)])
 @pytest.mark.parametrize("api", USES)
 def test_the_first_open_may_come_after_the_main_thread_has_ended(api: str, when: str, tmp_path: Path) -> None:
     assert run(dedent(USES[api]) + f"{when}(use)", tmp_path) == ["1"]
