@@ -126,9 +126,9 @@ class Model:
         if session.origin != origin:
             return []  # no longer this connection's session
         expected = session.sequence + 1
-        if self.is_full and first >= expected:
-            return [rejected(first, Reason.NO_SPACE, "no room", session=session_id)]
         said = words(frame[HEADER_BATCH.size :])
+        if self.is_full and first >= expected and (first > expected or any(said)):  # no-ops are accepted
+            return [rejected(first, Reason.NO_SPACE, "no room", session=session_id)]
         if self.is_short and first >= expected and not (first == expected and all(map(_frees, said))):
             return [rejected(first, Reason.NO_MEMORY, "no memory", session=session_id)]
         if first > expected:

@@ -40,6 +40,7 @@ class World:
         self.fates: dict[str, str] = {}  # word to "resolved", "unknown" or "never"
         self.questions: deque[tuple[str, list[str]]] = deque()  # with the commands called before
         self.seen = 0  # the most commands shown
+        self.overtaken: set[str] = set()  # commands that were not executed when a later query was answered
 
     def live(self) -> None:
         """Let many things happen, then let all be well."""
@@ -170,8 +171,9 @@ class World:
         assert value >= self.seen, f"{word} shows a state from before what was shown earlier"
         self.seen = value
         for command in before:
-            is_given_up = self.has_little_memory and command not in self.model.executed
-            if self.fates.get(command) in (None, "resolved") and not is_given_up:
+            if command not in self.model.executed:
+                self.overtaken.add(command)
+            elif self.fates.get(command) in (None, "resolved"):
                 assert self.executed_until(self.model.executed[command]) <= value, f"{word} does not see {command}"
 
     def settle(self, word: str, fate: str) -> None:
@@ -209,6 +211,7 @@ class World:
         assert not self.questions, "every query has its answer"
         never = {word for word, fate in self.fates.items() if fate == "never"}
         assert not never & set(self.model.executed), "what is said not to have happened did not"
+        assert all(self.fates[word] != "resolved" for word in self.overtaken), "no query overtakes a command"
         order = [self.calls.index(word) for word in self.model.executed]
         assert order == sorted(order), "commands are executed in the order of calls"
 

@@ -1,8 +1,6 @@
 """What may have been lost is sent again, unchanged and in order; what a server refuses is sent when it wants it."""
 
-from copycat.errors import Outcome
 from copycat.raft.client.in_flight import CommandsRefused
-from copycat.raft.protocol.operations import OperationFailure
 from copycat.raft.protocol.wire import HEADER_BATCH, Reason, decode_operations
 from tests.raft.client.frames import (
     leader,
@@ -10,6 +8,7 @@ from tests.raft.client.frames import (
     rejected,
     results,
 )
+from tests.raft.client.model import NOTHING
 from tests.raft.client.sessions import Client, resolved
 
 
@@ -233,7 +232,7 @@ def test_one_that_was_let_in_keeps_its_place_and_only_those_behind_it_go_back(cl
     assert client.sent_batches() == [(2, ["b", "c"])]
 
 
-def test_what_may_have_another_copy_somewhere_is_never_taken_back_but_sent_again(client: Client) -> None:
+def test_no_ops_take_the_numbers_of_a_refused_batch_that_may_have_another_copy(client: Client) -> None:
     client.call("a")
     client.frames()
     client.hear(leader("b", 2))
@@ -242,8 +241,8 @@ def test_what_may_have_another_copy_somewhere_is_never_taken_back_but_sent_again
     assert (list(client.session.sent()), client.session.unsent) == ([["a"]], [])
     client.call("b")
     client.wait_for_retry()
-    assert client.sent_batches() == [(1, ["a"])]
-    assert client.hear(results(1, "A")) == [resolved("a")]
+    assert client.sent_batches() == [(1, [""])]
+    assert client.hear(results(1, "A")) == [resolved("a")]  # the other copy was executed first
     assert client.sent_batches() == [(2, ["b"])]
 
 
@@ -318,12 +317,13 @@ def test_what_found_no_memory_and_may_have_another_copy_gives_its_numbers_to_com
     client: Client,
 ) -> None:
     give_up_after_another_leader(client)
-    nothing = OperationFailure("UnknownResourceError", "there is no resource", Outcome.NOT_APPLIED)
-    assert refusal_in(client.hear(results(1, nothing, nothing))) == (["a", "remove"], "no memory")
-    assert client.sent_batches() == [(3, ["c"])]
+    assert client.hear(results(1, NOTHING, NOTHING)) == []
+    assert client.sent_batches() == [(3, ["a"])]
+    assert refusal_in(client.hear(forgone(3))) == (["a"], "no memory")
+    assert client.sent_batches() == [(3, ["remove"])]
 
 
-def test_only_what_is_next_is_given_up_for_what_is_behind_it_may_free_some(client: Client) -> None:
+def test_a_skipped_command_fails_if_a_copy_of_a_later_one_was_executed(client: Client) -> None:
     client.call("a")
     client.frames()
     client.call("remove")
@@ -333,10 +333,11 @@ def test_only_what_is_next_is_given_up_for_what_is_behind_it_may_free_some(clien
     client.hear(forgone(1), forgone(2))
     client.wait_for_retry()
     sent = [decode_operations(frame[HEADER_BATCH.size :]) == [[1 << 62, 0, 0]] for frame in client.frames()]
-    assert sent == [True, False]
-    nothing = OperationFailure("UnknownResourceError", "there is no resource", Outcome.NOT_APPLIED)
-    assert refusal_in(client.hear(results(1, nothing))) == (["a"], "no memory")
-    assert client.hear(results(2, "REMOVE")) == [resolved("remove")]
+    assert sent == [True, True]
+    assert client.hear(results(1, NOTHING)) == []
+    refusal, result = client.hear(results(2, "REMOVE"))
+    assert refusal_in([refusal]) == (["a"], "no memory")
+    assert result == resolved("remove")
 
 
 def test_if_the_other_copy_was_executed_first_its_results_count(client: Client) -> None:

@@ -50,6 +50,7 @@ from copycat.raft.protocol.wire import (
     HEADER_EVENTS_AFTER,
     HEADER_QUERY,
     HEADER_RESULTS,
+    NOTHING,
     REQUEST_BITS,
     Reason,
     Tag,
@@ -195,9 +196,6 @@ def count_that_fits(operations: list[bytes], limit: int, bytes_max: int = ENTRY_
     return max(count, 1)
 
 
-NOTHING = encode_msgpack([1 << 62, 0, 0])
-"""A command to a resource that there never was, whose result is that it did not happen."""
-
 _split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
@@ -249,15 +247,14 @@ class Batch(Struct, eq=False):
     def give_up(self, why: str) -> int:
         """From now on send as many commands under the same numbers that do nothing. Returns how many bytes less."""
         size = len(self.frame)
-        if not self.given_up:
-            self.forgone = self.operations()
+        self.forgone = self.operations()
         self.given_up = why
         self.frame = self.frame[: HEADER_BATCH.size] + join_array([NOTHING] * len(self.tokens))
         return size - len(self.frame)
 
     def operations(self) -> list[bytes]:
         """The operations as they were when they were called."""
-        return [bytes(operation) for operation in _split(self.frame[HEADER_BATCH.size :])]
+        return self.forgone or [bytes(operation) for operation in _split(self.frame[HEADER_BATCH.size :])]
 
 
 # -- operations and their results --------------------------------------------------------------------------------------
@@ -626,13 +623,13 @@ class Queries:
         self.result_bytes = max(len(frame) // len(results), self.result_bytes * 7 // 8)
         self._backoff.reset()
 
-    def release(self, floor: int, events: EventInbox, now: float) -> tuple[list[Resolved], int]:
+    def release(self, floor: int, events: EventInbox, now: float, held_from: float = inf) -> tuple[list[Resolved], int]:
         """Return what may be shown now, after the events that came before it, and the floor afterwards.
 
-        floor: the highest index of what was shown, events apart.
+        floor: the highest index of what was shown, events apart. held_from: the first command that may be renumbered.
         """
         released = []
-        while self.groups and self.groups[0].answer is not None:
+        while self.groups and self.groups[0].answer is not None and self.groups[0].sequence < held_from:
             group = self.groups[0]
             index, event_index, results = group.answer or (0, 0, [])
             if index < floor or (index < events.shown and not group.is_overtaken):
@@ -693,6 +690,14 @@ class Queries:
             if group.answer is not None:
                 index, _, results = group.answer
                 group.answer = (index, 0, results)  # its events will not come any more
+        self.send_again()
+
+    def renumbered(self, first: float, shift: int) -> None:
+        """Add `shift` to the numbers of the commands from `first` on, and repeat the queries that follow them."""
+        for group in self.groups:
+            if group.sequence >= first:
+                group.sequence += shift
+                group.answer = None
         self.send_again()
 
     def withdrawn(self, sequences: list[int]) -> None:

@@ -238,6 +238,10 @@ def join_array(items: list[bytes]) -> bytes:
 
 # -- batches of operations and of results ------------------------------------------------------------------------------
 
+NO_RESOURCE = 1 << 62
+NOTHING = encode_msgpack([NO_RESOURCE, 0, 0])
+"""A no-op: a command to a resource that never existed. It uses up a sequence number."""
+
 DEPTH_MAX = 64
 """How deep the arguments of an operation may be nested. A number of our own: where an interpreter gives up depends on
 its version and on its stack, and replicas must agree on what is a batch."""

@@ -1,0 +1,220 @@
+"""A member without room blocks no reads and removals, whatever happened to the writes before them.
+
+Each seed combines one shortage, one reason to resend, and some calls in flight. `FULL_DISK_SEEDS=2000` runs more.
+"""
+
+import asyncio
+import os
+from collections.abc import Callable
+from functools import partial
+from itertools import product
+from random import Random
+from typing import Any
+
+import pytest
+
+from copycat.client import CopycatClient
+from copycat.collections import DistributedMap
+from copycat.coordination import DistributedLock, DistributedQueue
+from copycat.errors import CommandTimeoutError, OverloadedError, RetryableError
+from copycat.testing import SimulatedCluster, simulate
+from copycat.testing.simulator.cluster import engine_of
+from copycat.testing.simulator.loop import VirtualLoop
+from tests.releases.commits import COMMITS
+from tests.releases.released import released
+from tests.releases.simulated import MixedCluster
+
+FREE_SPACE_MIN = 64 << 20
+MEMORY_LIMIT = 1 << 30
+OLD_VALUE = "x" * 300
+TIMEOUT = 12.0
+"""Of every call: enough for an election and a new connection."""
+
+
+async def fill_disks(cluster: SimulatedCluster, _client: CopycatClient, share: float = 0.75) -> None:
+    for name in cluster.nodes:
+        cluster.fill_disk(name, FREE_SPACE_MIN * share)
+    await asyncio.sleep(3)  # until the members have looked
+
+
+async def exceed_quota(_cluster: SimulatedCluster, client: CopycatClient) -> None:
+    await client.access.set_quota(path="shop", size_bytes=1000)
+    await asyncio.sleep(3)
+
+
+async def fill_memory(cluster: SimulatedCluster, _client: CopycatClient) -> None:
+    for node in cluster.nodes.values():
+        node.memory.used = 2 * MEMORY_LIMIT
+    await asyncio.sleep(3)
+
+
+SHORTAGES = {
+    "low disk": fill_disks,
+    "very low disk": partial(fill_disks, share=0.4),
+    "quota": exceed_quota,
+    "memory": fill_memory,
+}
+
+
+def pause_all(cluster: SimulatedCluster) -> None:
+    cluster.later(2.5, cluster.pause(*cluster.nodes))
+
+
+def isolate_leader(cluster: SimulatedCluster) -> None:
+    cluster.later(4, cluster.isolate(cluster.leader()))
+
+
+def restart_leader(cluster: SimulatedCluster) -> None:
+    name = cluster.leader()
+    disk = cluster.nodes[name].disk
+    free_bytes = disk.free_bytes
+    used = cluster.nodes[name].memory.used
+
+    def restart() -> None:
+        cluster.crash(name)
+        cluster.start(name)
+        disk.free_bytes = free_bytes
+        cluster.nodes[name].memory.used = used
+
+    cluster.pause(name)
+    cluster.later(0.1, restart)
+
+
+def lose_answers(cluster: SimulatedCluster) -> None:
+    cluster.later(2.5, cluster.partition(list(cluster.nodes), list(cluster.hosts), one_way=True))
+
+
+FAULTS: dict[str, Callable[[SimulatedCluster], None]] = {
+    "none": lambda _: None,
+    "pause": pause_all,
+    "new leader": isolate_leader,
+    "restart": restart_leader,
+    "lost answers": lose_answers,
+}
+CASES = list(product(SHORTAGES, FAULTS))
+
+
+async def is_applied(write: "asyncio.Future[Any]") -> bool:
+    try:
+        await write
+    except CommandTimeoutError as error:
+        return await is_applied(error.operation)
+    except RetryableError:
+        return False
+    return True
+
+
+async def open_client(cluster: SimulatedCluster, chance: Random) -> CopycatClient:
+    client = await cluster.client("new", timeout=TIMEOUT, session_timeout=60)
+    engine = engine_of(client)
+    assert engine is not None
+    for _ in range(chance.randrange(3)):  # so that some clients call through a follower
+        engine.connector.leave("to try another member", in_doubt=True)
+        await asyncio.sleep(0.5)
+    return client
+
+
+async def calls_behind_refused_writes(cluster: SimulatedCluster, seed: int) -> None:
+    chance = Random(seed)
+    shortage, fault = CASES[seed % len(CASES)]
+    can_remove = shortage != "very low disk"
+    await cluster.level()
+    client = await open_client(cluster, chance)
+    users = await client.create("shop/users", DistributedMap[str, str])
+    jobs = await client.create("shop/jobs", DistributedQueue[str])
+    lock = await client.create("shop/lock", DistributedLock)
+    await asyncio.gather(*(users.put(f"old {number}", OLD_VALUE) for number in range(20)), jobs.put("job"))
+    await lock.lock()
+    await SHORTAGES[shortage](cluster, client)
+
+    FAULTS[fault](cluster)
+    writes = dict[str, Any]()
+    expected = list[tuple[Any, object]]()  # reads and removals, with their results
+    key, value = "old 0", OLD_VALUE  # the latest removal tells whether a read overtakes it
+    for number in range(chance.randint(2, 8)):
+        kind = "write" if number == 0 else chance.choice(["write", "remove", "read"])
+        if kind == "read":
+            expected.append((users.get(key, ""), value))
+        elif kind == "remove" and can_remove:
+            key, value = f"old {number}", ""
+            expected.append((users.remove(key), OLD_VALUE))
+        elif chance.random() < 0.3:
+            cluster.later(0.05, users.put(f"new {number}", "x", timeout=None).cancel)
+        else:
+            writes[f"new {number}"] = users.put(f"new {number}", "x", timeout=chance.choice([0.5, 4, TIMEOUT]))
+        if chance.random() < 0.5:
+            await asyncio.sleep(0.001)  # the next call is in another batch
+    expected.append((users.get(key, ""), value))
+
+    async with asyncio.timeout(3 * TIMEOUT):
+        applied = await asyncio.gather(*map(is_applied, writes.values()))
+        assert await asyncio.gather(*(call for call, _ in expected)) == [result for _, result in expected]
+        assert [await users.get(name, timeout=2) is not None for name in writes] == applied
+        assert not any(applied) or fault == "restart"  # a member that starts has yet to measure its memory
+        if can_remove:
+            assert await jobs.get(timeout=2) == "job"
+            await lock.unlock()
+            assert not await lock.is_locked()
+    cluster.heal()
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("FULL_DISK_SEEDS", len(CASES)))))
+def test_reads_and_removals_succeed_behind_writes_that_find_no_room(seed: int) -> None:
+    members = 1 if seed % 3 == 2 else 3
+    scenario = partial(calls_behind_refused_writes, seed=seed)
+    limits: dict[str, Any] = {"storage": {"free_space_min": FREE_SPACE_MIN}, "options": {"memory_limit": MEMORY_LIMIT}}
+    simulate(scenario, members, seed=seed, **limits)
+
+
+async def resent_writes_wait_for_space(cluster: SimulatedCluster) -> None:
+    client = await cluster.client("new", timeout=60, session_timeout=60)
+    users = await client.create("users", DistributedMap[str, int])
+    await fill_disks(cluster, client)
+    pause_all(cluster)
+    calls = []
+    for number in range(3):
+        calls += [users.put("ann", number), users.get("ann")]
+        await asyncio.sleep(0.001)
+    await asyncio.sleep(8)
+    assert not any(call.done() for call in calls)
+
+    cluster.heal()
+
+    results = await asyncio.gather(*calls)
+    assert results[::2] == [None, 0, 1]
+    assert all(seen is not None and seen >= number for number, seen in enumerate(results[1::2]))
+
+
+def test_resent_writes_are_applied_once_and_in_order_when_space_returns() -> None:
+    simulate(resent_writes_wait_for_space, storage={"free_space_min": FREE_SPACE_MIN})
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("commit", list(COMMITS), ids=list(COMMITS.values()))
+def test_resent_writes_wait_for_space_on_a_member_of_an_earlier_release(commit: str) -> None:
+    async def main() -> None:
+        async with MixedCluster(released(commit), 1, storage={"free_space_min": FREE_SPACE_MIN}) as cluster:
+            await resent_writes_wait_for_space(cluster)
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        runner.run(main())
+
+
+def test_close_sends_the_removals_behind_a_write_that_waits_for_space() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        client, other = await cluster.client(), await cluster.client()
+        users = await client.create("users", DistributedMap[str, int])
+        await asyncio.gather(users.put("ann", 1), users.put("bob", 2))
+        await fill_disks(cluster, client)
+        write = users.put("cem", 3, timeout=None)
+        await asyncio.sleep(2)
+        removals = [users.remove("ann"), users.remove("bob")]
+
+        await client.close()
+
+        with pytest.raises(OverloadedError, match="certainly not applied"):
+            await write
+        assert await asyncio.gather(*removals) == [1, 2]
+        assert await (await other.get("users", DistributedMap[str, int])).size() == 0
+
+    simulate(scenario, 1, storage={"free_space_min": FREE_SPACE_MIN})
