@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from copycat.errors import ConfigurationError
 from copycat.util import process as boot
 from copycat.util.process import SIZE_MAX, boot_id, process_name
 
@@ -17,14 +16,13 @@ def test_the_running_kernel_has_a_name_that_stays() -> None:
     assert boot_id() == boot_id()
 
 
-def test_a_system_that_tells_none_is_named_as_the_reason(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_host_name_stands_in_where_the_system_has_no_boot_id(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object, **__: object) -> str:
         raise FileNotFoundError(2, "No such file or directory")
 
     monkeypatch.setattr(boot, "_sysctl", refuse)
     monkeypatch.setattr(Path, "read_text", refuse)
-    with pytest.raises(ConfigurationError, match=r"one start of its kernel from another .*which shared=True needs"):
-        boot_id()
+    assert boot_id() == boot.UNKNOWN_BOOT + os.uname().nodename
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from copycat.cli.command import SettingError, quiet, resources_of
 from copycat.errors import ConnectError, DirectoryInUseError, ForeignDirectoryError
 from copycat.io.storage.disk import OsDisk
 from copycat.io.storage.locks import holder_of
-from copycat.io.storage.storage import LOCK_FILE, explain
+from copycat.io.storage.storage import GITIGNORE_FILE, LOCK_FILE, explain
 from copycat.io.transport.transport import Accept, Connection, FrameHandler, Server, Transport, TransportStatistics
 from copycat.io.transport.unix import UnixTransport
 from copycat.opening import open
@@ -76,7 +76,7 @@ async def sharing(
 def _require_data(directory: str) -> None:
     """An empty directory may become one of Copycat's."""
     try:
-        is_other = not os.path.exists(f"{directory}/{LOCK_FILE}") and os.listdir(directory)
+        is_other = not os.path.exists(f"{directory}/{LOCK_FILE}") and set(os.listdir(directory)) - {GITIGNORE_FILE}
     except OSError as error:
         raise explain(directory, error) from error
     if is_other:

@@ -5,13 +5,17 @@ two processes the same lock. Some texts have a second reading: earlier releases 
 doors, a % as a part of the name. What is there decides then, and if both are, an error names both.
 """
 
+import logging
 import os
 import re
+from functools import lru_cache
 from os import PathLike
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote, unquote
 
 from copycat.errors import ConfigurationError
+
+_log = logging.getLogger(__name__)
 
 SCHEME: Final = "copycat://"
 DIRECTORY: Final = SCHEME + "/"
@@ -23,6 +27,7 @@ _IP: Final = re.compile(r"(\d+\.){3}\d+|\[?(?P<six>[0-9A-Fa-f]*(:[0-9A-Fa-f.]*){
 _SLIPPED: Final = re.compile(r"copycat(:/+|(:(?!\d+(,|$))|//+)(?=[^/]+:\d))(?P<rest>.+)")
 """A URL that lacks a sign or two: `Path` takes a slash from every URL. But copycat:5001 is an address."""
 _PORT: Final = re.compile(r":\d+\s*(,|$)")
+_UNEXPANDED: Final = re.compile(r"\$[A-Za-z_]\w*|\$\{[^}]+\}|\$\(\w+\)|%[A-Za-z_]\w*%|~[\w.-]*(?=/|$)")
 _BYTE_ORDER_MARK: Final = "\ufeff"
 
 
@@ -95,7 +100,21 @@ def directory_of(given: str) -> str:
         named = " or ".join(repr(SCHEME + quote(each) if is_url else _exact(each)) for each in there)
         raise ConfigurationError(f"{given!r} has two readings, and there is a directory for each: write {named}")
     likely = [each for each in readings if os.path.isdir(os.path.dirname(each) or os.curdir)]
-    return _exact([*there.values(), *likely, *readings][0])
+    directory = [*there.values(), *likely, *readings][0]
+    warn_if_unexpanded(directory.removeprefix("/") if is_url else directory)
+    return _exact(directory)
+
+
+@lru_cache(maxsize=64)  # a path is parsed several times on its way to the disk
+def warn_if_unexpanded(directory: str) -> None:
+    """Warn, once for each path, if it begins with `$NAME`, `${NAME}`, `$(NAME)`, `%NAME%` or a `~` that was left."""
+    if found := _UNEXPANDED.match(directory):
+        _log.warning(
+            "the path %r begins with %s, which was not expanded and is taken as the name of a directory: pass the "
+            "expanded path, or write ./ before it if that name is meant",
+            directory,
+            found[0],
+        )
 
 
 def _trimmed(text: str) -> str:

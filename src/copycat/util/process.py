@@ -6,9 +6,10 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from copycat.errors import ConfigurationError
-
 SIZE_MAX = 64
+
+UNKNOWN_BOOT = "unknown-boot@"
+"""How `boot_id` begins where the system has none."""
 
 
 def process_name(path: str = "") -> str:
@@ -27,7 +28,7 @@ def process_name(path: str = "") -> str:
 
 def boot_id() -> str:
     """Return an id that no other kernel has, nor this one after its next start: two processes with the same run on one
-    kernel, in containers or not. Raises ConfigurationError where the system has none.
+    kernel, in containers or not. Where the system has none, the name of the host stands in for it.
 
     Source: random(4) of Linux; sysctl(3) of macOS.
     """
@@ -35,10 +36,8 @@ def boot_id() -> str:
         if sys.platform == "darwin":
             return _sysctl(b"kern.bootsessionuuid")
         return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
-    except OSError as error:
-        raise ConfigurationError(
-            f"this system does not tell one start of its kernel from another ({error}), which shared=True needs"
-        ) from error
+    except OSError:
+        return f"{UNKNOWN_BOOT}{_socket.gethostname()}"
 
 
 def process_space() -> str:

@@ -19,10 +19,6 @@ from copycat.coordination import DistributedLock, DistributedQueue
 from copycat.errors import CommandTimeoutError, OverloadedError, RetryableError
 from copycat.testing import SimulatedCluster, simulate
 from copycat.testing.simulator.cluster import engine_of
-from copycat.testing.simulator.loop import VirtualLoop
-from tests.releases.commits import COMMITS
-from tests.releases.released import released
-from tests.releases.simulated import MixedCluster
 
 FREE_SPACE_MIN = 64 << 20
 MEMORY_LIMIT = 1 << 30
@@ -187,17 +183,6 @@ async def resent_writes_wait_for_space(cluster: SimulatedCluster) -> None:
 
 def test_resent_writes_are_applied_once_and_in_order_when_space_returns() -> None:
     simulate(resent_writes_wait_for_space, storage={"free_space_min": FREE_SPACE_MIN})
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("commit", list(COMMITS), ids=list(COMMITS.values()))
-def test_resent_writes_wait_for_space_on_a_member_of_an_earlier_release(commit: str) -> None:
-    async def main() -> None:
-        async with MixedCluster(released(commit), 1, storage={"free_space_min": FREE_SPACE_MIN}) as cluster:
-            await resent_writes_wait_for_space(cluster)
-
-    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
-        runner.run(main())
 
 
 def test_close_sends_the_removals_behind_a_write_that_waits_for_space() -> None:

@@ -24,6 +24,7 @@ from copycat.io.storage.locks import (
     PlaceLock,
     describe_process,
     holder_of,
+    ignoring_unsupported,
     lock_file,
     make_directory,
 )
@@ -81,10 +82,10 @@ class Disk(Protocol):
     def sync_directory(self, path: str) -> None: ...
     def free_space(self, path: str) -> int:
         """Return how many bytes more this process may write into the directory at `path`, as far as the disk can
-        tell."""
+        tell. Raises: OSError if it cannot."""
 
     def total_space(self, path: str) -> int:
-        """Return how many bytes the disk with the directory at `path` has, free or not."""
+        """Return how many bytes the disk with the directory at `path` has, free or not. Raises: as `free_space`."""
 
     def lock(self, path: str) -> LockHandle:
         """Lock the file at `path` against other processes, one's own children among them.
@@ -243,7 +244,8 @@ class OsDisk:
     def sync_directory(self, path: str) -> None:
         descriptor = self._open(path, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            _sync(descriptor, data_only=False)
+            with ignoring_unsupported():
+                _sync(descriptor, data_only=False)
         finally:
             os.close(descriptor)
 
@@ -257,7 +259,10 @@ class OsDisk:
 
     def _file_system(self, path: str) -> os.statvfs_result:
         place = self._place_of(path)
-        return os.statvfs(path if place is None else place.descriptor)
+        system = os.statvfs(path if place is None else place.descriptor)
+        if system.f_blocks <= 0 or system.f_frsize <= 0:  # as ramfs, and FUSE without a statfs handler
+            raise OSError(errno.ENOTSUP, "its file system reports no size", path)
+        return system
 
     def identity(self, path: str) -> int:
         """Return a number that tells the file at `path` from every copy of it. Raises: FileNotFoundError."""

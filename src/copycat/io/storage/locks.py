@@ -48,6 +48,9 @@ UNNAMED_SECONDS = 600.0
 OWN_NAMES = re.compile(r"lock|next|socket|keeper\.log|clients|metadata-[ab](\.tmp)?|copycat-\d+-\d+\.[a-z.]+")
 """Of the files that Copycat makes in a data directory. Whatever else is there is not given to a group."""
 
+NOT_SUPPORTED = (errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS)
+"""What file systems answer to a call that they do not implement."""
+
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 
 
@@ -232,7 +235,18 @@ def _mark(directory: int, owner: Owner) -> None:
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
     with contextlib.suppress(FileExistsError):
         os.close(_given(os.open(GROUP_FILE.format(owner.group), flags, 0o600, dir_fd=directory), owner))
-        os.fsync(directory)
+        with ignoring_unsupported():
+            os.fsync(directory)
+
+
+@contextlib.contextmanager
+def ignoring_unsupported() -> Iterator[None]:
+    """Ignore a file system's answer that it cannot sync directories, as SMB and some folders shared with a VM give."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in NOT_SUPPORTED:
+            raise
 
 
 def _give_all(directory: int, owner: Owner, is_own: Callable[[str], object]) -> None:
@@ -268,7 +282,9 @@ def _not_for(directory: str, group: int, reason: str) -> ConfigurationError:
 
 def _given(made: int, owner: Owner) -> int:
     try:
-        owner.give(made)
+        # Mounts that map every file to one user refuse chown, and do not need it.
+        if owner.is_group or os.fstat(made).st_uid != owner.user:
+            owner.give(made)
     except BaseException:
         os.close(made)
         raise
@@ -283,7 +299,10 @@ CHECK_SECONDS = 0.5
 so all checks of a newcomer together must take longer than that."""
 OBJECTION_CHECKS = 6
 """For this many checks after an objection, the same foreign text counts as a process that refuses to give up."""
-NO_LOCKS_ON_DIRECTORIES = (errno.EBADF, errno.EISDIR, errno.EINVAL, errno.ENOTSUP, errno.ENOLCK)
+PROBE_WAITS = 100
+PROBE_SECONDS = 0.002
+"""So often, and so long each time, a process waits for another that only tests the lock: see `holder_of`."""
+NO_LOCKS_ON_DIRECTORIES = (errno.EBADF, errno.EISDIR, errno.ENOLCK, *NOT_SUPPORTED)
 """What file systems say that lock only what can be written, such as NFS."""
 
 MOUNTS = Path("/proc/self/mountinfo")
@@ -303,8 +322,28 @@ class FileLock:
 
     def take(self) -> bool:
         """Whether it is this one's now; False: another has it. Raises: OSError."""
+        return self._try(fcntl.LOCK_EX)
+
+    def take_after_probes(self) -> bool:
+        """Take it, and wait a moment for processes that are only in `is_free`. Raises: OSError."""
+        for _ in range(PROBE_WAITS):
+            if self.take():
+                return True
+            if not self.is_free():
+                break
+            time.sleep(PROBE_SECONDS)
+        return False
+
+    def is_free(self) -> bool:
+        """Whether no other has taken it. The test holds a shared lock for an instant. Raises: OSError."""
+        if not self._try(fcntl.LOCK_SH):
+            return False
+        fcntl.flock(self._descriptor, fcntl.LOCK_UN)
+        return True
+
+    def _try(self, kind: int) -> bool:
         try:
-            fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(self._descriptor, kind | fcntl.LOCK_NB)
         except OSError as error:
             if error.errno in (errno.EWOULDBLOCK, errno.EACCES):
                 return False
@@ -362,7 +401,7 @@ def lock_file(path: str, opening: Callable[[], int]) -> FileLock:
     """Lock the file at `path`, which `opening` opens. Raises: DirectoryInUseError naming who has; OSError."""
     lock = FileLock(opening)
     try:
-        if not lock.take():
+        if not (lock.take_after_probes() if os.path.basename(path) == LOCK_FILE else lock.take()):
             raise _in_use(os.path.dirname(path), lock.read())
     except BaseException:
         lock.close()
@@ -579,29 +618,38 @@ def holder_of(lock_file: str) -> str | None:
     """Return which process has the directory of this lock file open, as it says there itself; None: none that can be
     seen from here.
 
-    The lock is looked up and not tried: a server that starts meanwhile must not find it taken. Where the system
-    has no list of locks, the process named in the file counts as the holder while it runs. Raises: OSError if the file
-    is there and cannot be read.
+    The lock is looked up and not tried: a server of an earlier release that starts meanwhile must not find it taken.
+    It is tested only where the system lists no locks. Raises: OSError if the file is there and cannot be read.
     """
     try:
         text = Path(lock_file).read_text(encoding="utf-8", errors="replace").partition("\n")[0]
         inode = os.stat(lock_file).st_ino
     except (FileNotFoundError, NotADirectoryError):
         return None
-    with contextlib.suppress(OSError):
-        locks = Path("/proc/locks").read_text(encoding="ascii", errors="replace").splitlines()
-        is_held = any(field.endswith(f":{inode}") for line in locks for field in line.split() if "FLOCK" in line)
-        return (text or "an unknown process") if is_held else None
-    words = text.split()
-    if len(words) < 2 or not words[1].isdigit():
-        return None
     try:
-        os.kill(int(words[1]), 0)
-    except PermissionError:
-        pass  # it is there, and another user's
+        locks = Path("/proc/locks").read_text(encoding="ascii", errors="replace").splitlines()
     except OSError:
-        return None
-    return text
+        locks = []
+    if locks:  # sandboxes have a list that is always empty
+        is_held = any(field.endswith(f":{inode}") for line in locks for field in line.split() if "FLOCK" in line)
+    else:
+        is_held = _is_locked(lock_file)
+    return (text or "an unknown process") if is_held else None
+
+
+def _is_locked(path: str) -> bool:
+    try:
+        lock = FileLock(lambda: os.open(path, os.O_RDONLY | os.O_CLOEXEC))
+    except FileNotFoundError:
+        return False
+    try:
+        return not lock.is_free()
+    except OSError as error:
+        if error.errno in (errno.ENOLCK, *NOT_SUPPORTED):
+            return False  # no process can open a directory on this file system
+        raise
+    finally:
+        lock.close()
 
 
 def describe_process() -> str:

@@ -30,7 +30,7 @@ from copycat.io.storage.metadata import Levels, Metadata, read_copies
 from copycat.io.storage.record import Block, encode_record
 from copycat.io.storage.segment import SEGMENT_HEADER_BYTES, Segment, SegmentHeader
 from copycat.io.storage.snapshot_file import SnapshotHeader, open_snapshot
-from copycat.io.storage.storage import LOCK_FILE, Storage, explain
+from copycat.io.storage.storage import GITIGNORE_FILE, LOCK_FILE, Storage, explain
 from copycat.raft.machine.executor import LogExecutor
 from copycat.raft.machine.snapshot import capture, restore
 from copycat.raft.protocol.entries import BlockKind, ItemKind, pack_item
@@ -42,6 +42,7 @@ from copycat.raft.server.machines import MakeMachines, new_executor
 
 METADATA = "metadata-"
 OUR_FILES = (METADATA, "copycat-")
+NO_DATA = (LOCK_FILE, GITIGNORE_FILE)  # `rm data/*` leaves the latter
 
 INDICES_A_MS: Final = 1000
 PIECES_MS: Final = (4_000_000, 20_000, 100, 1)  # the largest has less than 2**32 indices, which a block can count
@@ -158,7 +159,7 @@ def require_free(storage: Storage, restored: Restored) -> None:
     """
     disk, directory = storage.disk, storage.directory
     try:
-        there = [name for name in disk.list(directory) if name != LOCK_FILE] if disk.exists(directory) else []
+        there = [name for name in disk.list(directory) if name not in NO_DATA] if disk.exists(directory) else []
         copies = read_copies(disk, directory).values() if there else []
     except OSError as error:
         raise explain(directory, error) from error
@@ -175,7 +176,7 @@ def require_free(storage: Storage, restored: Restored) -> None:
 def _clear(storage: Storage) -> None:
     """Remove what was restored; the metadata last, because it says what the rest is."""
     disk, directory = storage.disk, storage.directory
-    names = [name for name in disk.list(directory) if name != LOCK_FILE]
+    names = [name for name in disk.list(directory) if name not in NO_DATA]
     for name in sorted(names, key=lambda name: name.startswith(METADATA)):
         disk.remove(f"{directory}/{name}")
 

@@ -1,0 +1,249 @@
+"""Data directories on file systems and hosts that lack something. Each lack is imitated by replacing system calls."""
+
+import errno
+import fcntl
+import os
+import shutil
+import stat
+import subprocess
+import tempfile
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import copycat
+from copycat.collections import DistributedMap
+from copycat.errors import ConfigurationError, CopycatError
+from copycat.io.storage import locks
+from copycat.io.storage.disk import OsDisk
+from copycat.io.storage.locks import holder_of
+from copycat.io.storage.storage import Storage
+from copycat.io.transport import unix
+from copycat.raft.protocol.wire import HEADER_UNREGISTER, Tag
+from copycat.shared.files import WILLS_COUNT, ProofOfLife, Surroundings, Will
+from copycat.util.place import place_of, warn_if_unexpanded
+
+
+async def use(directory: Path, **options: Any) -> None:
+    async with copycat.open(directory, timeout=20, **options) as cc:
+        users = await cc.create("users", DistributedMap[str, int])
+        await users.put("ann", 41)
+        assert await users.get("ann") == 41
+
+
+def refuse(
+    monkeypatch: pytest.MonkeyPatch, module: Any, name: str, number: int, when: Callable[[Any], bool] = lambda _: True
+) -> None:
+    """Let a call fail with this errno when its first argument matches."""
+    original = getattr(module, name)
+
+    def call(first: Any, *arguments: Any, **options: Any) -> Any:
+        if when(first):
+            raise OSError(number, os.strerror(number))
+        return original(first, *arguments, **options)
+
+    monkeypatch.setattr(module, name, call)
+
+
+def is_socket(path: Any) -> bool:
+    return stat.S_ISSOCK(os.stat(path).st_mode)
+
+
+@pytest.fixture
+def no_proc(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module, name in ((os, "stat"), (os, "open"), (os, "chown"), (os, "chmod"), (Path, "read_text")):
+        refuse(monkeypatch, module, name, errno.ENOENT, lambda path: str(path).startswith("/proc"))
+
+
+# -- a folder of a Mac in a container ----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("mode", [0o700, 0o755])
+async def test_a_socket_that_refuses_chmod_is_private_from_the_start(
+    mode: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tmp_path.chmod(mode)
+    refuse(monkeypatch, os, "chmod", errno.EINVAL, is_socket)
+    umask = os.umask(0)
+    try:
+        await use(tmp_path, shared=True)
+    finally:
+        os.umask(umask)
+    assert stat.S_IMODE((tmp_path / "socket").stat().st_mode) == 0o600
+
+
+async def test_a_socket_that_other_users_could_open_is_refused_with_advice(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tmp_path.chmod(0o755)
+    refuse(monkeypatch, os, "chmod", errno.EINVAL, is_socket)
+    refuse(monkeypatch, os, "fchmod", errno.EINVAL, is_socket)
+    umask = os.umask(0)
+    try:
+        with pytest.raises(ConfigurationError, match="named volume"):
+            await use(tmp_path, shared=True)
+    finally:
+        os.umask(umask)
+    assert not list(tmp_path.glob("socket*"))
+
+
+@pytest.mark.parametrize(
+    ("module", "name", "number"),
+    [
+        (os, "chmod", errno.EINVAL),
+        (os, "fchown", errno.EPERM),
+        (os, "link", errno.ENOTSUP),
+        (fcntl, "flock", errno.ENOLCK),
+    ],
+)
+async def test_a_mount_that_cannot_serve_a_group_is_refused_with_advice(
+    module: Any, name: str, number: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    refuse(monkeypatch, module, name, number)
+    with pytest.raises(CopycatError, match="named volume"):
+        await use(tmp_path / "data", shared=True, group=os.getegid())
+
+
+async def test_root_needs_no_chown_where_every_file_belongs_to_one_user(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if os.geteuid() == 0:  # a mapped owner is imitated by one that is the real user, while the process seems root
+        monkeypatch.setattr(locks, "owner_in", lambda _: locks.Owner(0, 0))
+    else:
+        monkeypatch.setattr(os, "geteuid", lambda: 0)
+    for name in ("chown", "fchown"):
+        refuse(monkeypatch, os, name, errno.EPERM)
+    await use(tmp_path / "data", shared=True)
+
+
+async def test_a_file_system_that_cannot_sync_directories_works(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    refuse(monkeypatch, os, "fsync", errno.EINVAL, lambda file: stat.S_ISDIR(os.fstat(file).st_mode))
+    await use(tmp_path / "data", shared=True, group=os.getegid())
+
+
+# -- sizes -------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("blocks", "inodes"), [(0, 0), (0, 1000), (1 << 30, 0)])
+async def test_a_file_system_that_reports_no_size_takes_writes_and_snapshots(
+    blocks: int, inodes: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sizes = os.statvfs_result((4096, 4096, blocks, blocks, blocks, inodes, inodes, inodes, 0, 255))
+    monkeypatch.setattr(os, "statvfs", lambda _: sizes)
+    await use(tmp_path)
+    storage = Storage(tmp_path)
+    assert storage.log_until_snapshot(0) == storage.snapshot_log_size
+    Storage(tmp_path / "other").open_snapshots().require_room(1 << 20)
+
+
+# -- no /proc ----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.usefixtures("no_proc")
+@pytest.mark.parametrize("is_for_group", [False, True])
+async def test_a_long_path_is_shared_without_proc_even_if_tmpdir_is_long(
+    is_for_group: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    deep = tmp_path / ("deep-" * 25)
+    deep.mkdir()
+    monkeypatch.setattr(tempfile, "tempdir", str(deep))
+    await use(deep / "data", shared=True, group=os.getegid() if is_for_group else None)
+    assert stat.S_IMODE((deep / "data/socket").stat().st_mode) == (0o660 if is_for_group else 0o600)
+    assert not list(deep.glob("data/copycat-new-*"))
+
+
+@pytest.mark.usefixtures("no_proc")
+def test_without_a_list_of_locks_a_directory_is_in_use_exactly_while_it_is_locked(tmp_path: Path) -> None:
+    with closing(Storage(tmp_path).lock()):
+        assert f"pid {os.getpid()} " in str(holder_of(f"{tmp_path}/lock"))
+    assert holder_of(f"{tmp_path}/lock") is None
+
+
+def test_a_process_that_tests_the_lock_keeps_no_other_from_taking_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with (tmp_path / "lock").open("w") as probe:
+        fcntl.flock(probe, fcntl.LOCK_SH)
+        monkeypatch.setattr("time.sleep", lambda _: fcntl.flock(probe, fcntl.LOCK_UN))
+        with closing(Storage(tmp_path).lock()):
+            assert holder_of(f"{tmp_path}/lock") is not None
+
+
+@pytest.mark.parametrize(("holders_boot", "is_certain"), [("one", True), ("another", False)])
+def test_only_a_holder_with_the_same_boot_id_vouches_for_a_session(
+    holders_boot: str, is_certain: bool, tmp_path: Path
+) -> None:
+    (tmp_path / "lock").write_text(f"pid 1\nshared on {holders_boot}\n{WILLS_COUNT}\n")
+    will = Will(Surroundings(boot="one").wills(str(tmp_path)), lambda: "will")
+    will.write(HEADER_UNREGISTER.pack(Tag.UNREGISTER, 5, bytes(16)))
+    until = ProofOfLife(OsDisk(), f"{tmp_path}/lock", will).certain_until(100, 10)
+    will.withdraw()
+    assert (until > 100) == is_certain
+
+
+# -- long paths --------------------------------------------------------------------------------------------------------
+
+
+async def test_the_short_name_of_a_socket_is_not_used_after_its_descriptor_is_closed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """From Python 3.13 on, the event loop would look at it, and another thread may have reused the number."""
+    refuse(
+        monkeypatch, os, "stat", errno.ENOTDIR, lambda path: str(path).startswith(unix.OPEN_FILES) and "socket" in path
+    )
+    await use(tmp_path / ("deep-" * 25), shared=True)
+
+
+# -- git ---------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.skipif(shutil.which("git") is None, reason="needs git")
+async def test_git_ignores_a_new_directory_but_not_what_a_user_adds_to_it(tmp_path: Path) -> None:
+    def untracked() -> list[str]:
+        subprocess.run(["git", "init", "-q"], cwd=tmp_path, check=True)
+        listing = ["git", "ls-files", "--others", "--exclude-standard"]
+        return subprocess.run(listing, cwd=tmp_path, check=True, capture_output=True, text=True).stdout.split()
+
+    async with copycat.open(tmp_path / "data", shared=True, group=os.getegid()):
+        (tmp_path / "data/notes.txt").touch()
+        assert untracked() == ["data/notes.txt"]
+
+
+@pytest.mark.parametrize("name", ["app.py", ".gitignore"])
+async def test_a_directory_with_a_file_of_the_user_gets_no_gitignore(name: str, tmp_path: Path) -> None:
+    (tmp_path / name).write_text("mine")
+    await use(tmp_path)
+    assert [path.read_text() for path in tmp_path.glob(".gitignore")] == ["mine"] * (name == ".gitignore")
+
+
+async def test_a_gitignore_that_was_removed_does_not_come_back(tmp_path: Path) -> None:
+    await use(tmp_path)
+    (tmp_path / ".gitignore").unlink()
+    await use(tmp_path)
+    assert not (tmp_path / ".gitignore").exists()
+
+
+# -- variables that were not expanded ----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "path", ["$DATA", "$HOME/data", "${HOME}/data", "$(HOME)/data", "%APPDATA%/data", "~no-such-user/data"]
+)
+def test_a_path_that_begins_with_an_unexpanded_name_gets_one_warning(
+    path: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    warn_if_unexpanded.cache_clear()
+    Storage(place_of(path)[0])
+    (record,) = caplog.records
+    assert f"begins with {path.partition('/')[0]}, which was not expanded" in record.getMessage()
+
+
+@pytest.mark.parametrize("path", ["./$DATA", "data/$DATA", "$", "$5", "50%", "~/data", "/srv/%data%"])
+def test_other_paths_get_no_warning(path: str, caplog: pytest.LogCaptureFixture) -> None:
+    Storage(place_of(path)[0])
+    assert not caplog.records

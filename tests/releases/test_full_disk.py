@@ -1,0 +1,20 @@
+"""Members of earlier releases understand the no-ops with which a client withdraws a refused write."""
+
+import asyncio
+
+import pytest
+
+from copycat.testing.simulator.loop import VirtualLoop
+from tests.raft.client.test_full_disk import FREE_SPACE_MIN, resent_writes_wait_for_space
+from tests.releases.released import Release
+from tests.releases.simulated import MixedCluster
+
+
+@pytest.mark.long
+def test_resent_writes_wait_for_space_on_a_member_of_an_earlier_release(old: Release) -> None:
+    async def main() -> None:
+        async with MixedCluster(old, 1, storage={"free_space_min": FREE_SPACE_MIN}) as cluster:
+            await resent_writes_wait_for_space(cluster)
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        runner.run(main())
