@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 import copycat
+from copycat.cli.command import quiet
 from copycat.collections import DistributedMap
 from copycat.errors import ConfigurationError, CopycatError
 from copycat.io.storage import locks
@@ -238,7 +239,8 @@ def test_a_path_that_begins_with_an_unexpanded_name_gets_one_warning(
     path: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     warn_if_unexpanded.cache_clear()
-    Storage(place_of(path)[0])
+    with quiet():  # as in commands
+        Storage(place_of(path)[0])
     (record,) = caplog.records
     assert f"begins with {path.partition('/')[0]}, which was not expanded" in record.getMessage()
 

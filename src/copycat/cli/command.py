@@ -438,14 +438,19 @@ def log_to_stderr(level: str, formatter: logging.Formatter) -> None:
 
 @contextmanager
 def quiet() -> Iterator[None]:
-    """Nothing is logged meanwhile: that is for who writes programs, and people hear of it as an error."""
+    """Nothing is logged meanwhile: that is for who writes programs, and people hear of it as an error. Only the warning
+    about a path that was not expanded remains."""
     log = logging.getLogger("copycat")
     level = log.level
+    places = logging.getLogger("copycat.util.place")
+    places_level = places.level
+    places.setLevel(places.getEffectiveLevel())
     log.setLevel(logging.CRITICAL + 1)
     try:
         yield
     finally:
         log.setLevel(level)
+        places.setLevel(places_level)
 
 
 # -- commands ----------------------------------------------------------------------------------------------------------

@@ -20,7 +20,7 @@ from copycat.io.serializer import Serializer
 from copycat.io.storage.inspection import Inspection, inspect_directory, inspect_file
 from copycat.io.storage.metadata import FILE_NAMES
 from copycat.io.storage.record import Block
-from copycat.io.storage.storage import LOCK_FILE, ReadOnlyDisk, explain, holder_of
+from copycat.io.storage.storage import GITIGNORE_FILE, LOCK_FILE, ReadOnlyDisk, explain, holder_of
 from copycat.kinds.kind import KINDS
 from copycat.kinds.notation import plainly, show_value
 from copycat.raft.machine.access import OWN
@@ -84,7 +84,7 @@ JSON: metadata, configuration, first_index, last_index, faulty_from, segments, s
 exit status: 0 no damage; 1 something is damaged, or was not found; 2 wrong usage.
 """
 
-OF_A_MEMBER = (LOCK_FILE, *FILE_NAMES)
+OF_A_MEMBER = (LOCK_FILE, GITIGNORE_FILE, *FILE_NAMES)
 """With segments of the log, what a data directory holds beside snapshots: nothing that is looked into alone."""
 
 

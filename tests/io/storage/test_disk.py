@@ -208,6 +208,7 @@ def test_the_room_left_is_that_of_the_file_system_for_this_user(
 
     class System:
         f_bavail, f_bfree, f_frsize, f_bsize = 3, 5, 4096, 1 << 20
+        f_blocks = 9
 
     monkeypatch.setattr(os, "statvfs", lambda _path: System)
     assert disk.free_space(str(tmp_path)) == 3 * 4096  # not what is kept back for root, nor the size of transfers
