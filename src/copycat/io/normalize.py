@@ -1,0 +1,183 @@
+"""Convert the keys, values and timeouts that Redis clients accept to those that Copycat stores.
+
+Copycat's serializer is strict, but frameworks pass on whatever applications give them. Plug-ins import these functions
+from `copycat.plugins`.
+"""
+
+import re
+from collections.abc import Callable
+from datetime import timedelta
+from enum import Enum
+from hashlib import sha256
+from typing import Any, Final, NamedTuple
+
+from copycat.errors import ConfigurationError, SerializationError
+from copycat.io.keys import KEY_SIZE_BYTES_MAX
+from copycat.util.clock import CENTURY_SECONDS
+
+KEY_BYTES_MAX: Final = KEY_SIZE_BYTES_MAX - 1
+"""The longest text key in UTF-8. One byte of an encoded key holds its type."""
+
+# These three define the stored form of a key. If they change, stored keys are no longer found.
+_DIGEST_MARK: Final = "~sha256~"
+_SUFFIX_BYTES: Final = len(_DIGEST_MARK) + 64
+_NEEDS_ESCAPE: Final = re.compile("[\ud800-\udfff\ufffd]")
+
+_ESCAPED: Final = re.compile("\ufffd([0-9a-f]{4})")
+_CUT_ESCAPE: Final = re.compile("\ufffd[0-9a-f]{0,3}\\Z")
+_WITH_DIGEST: Final = re.compile(f"(.*){_DIGEST_MARK}([0-9a-f]{{64}})", re.DOTALL)
+_SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
+
+
+def key_text(key: object) -> str:
+    """Return a key or name as a plain `str`, spelled as redis-py spells it.
+
+    A subclass of `str`, such as Django's `SafeString` or a member of `TextChoices`, is its characters. A number, even a
+    member of an `IntEnum`, is its `repr`. Bytes are read as UTF-8, with invalid bytes as lone surrogates. A member of
+    any other enum is spelled as its value.
+
+    Raises:
+        SerializationError: The key has another type, such as None or `bool`.
+    """
+    if isinstance(key, str):
+        return str.__str__(key)  # str(key) would be "State.PAID" for some enums, and a SafeString for a SafeString
+    if isinstance(key, bytes | bytearray | memoryview):
+        return bytes(key).decode(errors="surrogateescape")
+    if isinstance(key, int | float) and not isinstance(key, bool):
+        return repr(key)
+    if isinstance(key, Enum):
+        return key_text(key.value)
+    raise SerializationError(
+        f"a key or name cannot be of type {type(key).__name__}: convert it to str, bytes, int or float"
+    )
+
+
+def stored_key(key: object, limit_bytes: int = KEY_BYTES_MAX) -> str:
+    """Return the text under which a key or name is stored.
+
+    Valid text that fits is stored as it is, so a stored key maps to itself. Text that is too long, or has lone
+    surrogates, is stored as the beginning that fits, followed by the SHA-256 digest of the whole. Call this on the
+    complete key, after you have added prefixes and suffixes.
+
+    Args:
+        key: Anything that `key_text` accepts.
+        limit_bytes: The size that the result may have in UTF-8, at least 72. The default is that of a key of a map.
+
+    Raises:
+        SerializationError: `key_text` does not accept the key.
+    """
+    text = key if type(key) is str else key_text(key)
+    try:
+        if len(text if text.isascii() else text.encode()) <= limit_bytes:
+            return text
+    except UnicodeEncodeError:
+        pass  # it has a lone surrogate
+    escaped = _NEEDS_ESCAPE.sub(lambda found: f"\ufffd{ord(found[0]):04x}", text[:limit_bytes])
+    beginning = _CUT_ESCAPE.sub("", _truncate(escaped, limit_bytes - _SUFFIX_BYTES))
+    return f"{beginning}{_DIGEST_MARK}{_digest(text)}"
+
+
+class OriginalKey(NamedTuple):
+    """What a stored key tells about the key that the application passed."""
+
+    text: str
+    """The key, or its beginning if it was shortened."""
+    is_complete: bool
+    """False if the key was shortened. A pattern can then be matched only against its first 4,000 bytes or so."""
+
+
+def original_key(stored: str) -> OriginalKey:
+    """Reverse `stored_key` as far as possible, to list keys or to match them against a pattern.
+
+    To read or delete the entry of a shortened key, use `stored` itself.
+    """
+    found = _WITH_DIGEST.fullmatch(stored) if _DIGEST_MARK in stored else None
+    if found is None:
+        return OriginalKey(stored, True)
+    text = _ESCAPED.sub(lambda escape: chr(int(escape[1], 16)), found[1])
+    return OriginalKey(text, _digest(text) == found[2])
+
+
+def stored_prefix(prefix: str) -> str:
+    """Return a prefix of the stored form of every key that begins with `prefix`, for `keys(prefix)` of a map.
+
+    The result may be shorter than `prefix`, so filter the keys that it selects with `original_key`.
+    """
+    return _truncate(_NEEDS_ESCAPE.split(key_text(prefix), maxsplit=1)[0], KEY_BYTES_MAX - _SUFFIX_BYTES)
+
+
+def _truncate(text: str, size_bytes: int) -> str:
+    return text.encode()[:size_bytes].decode(errors="ignore")
+
+
+def _digest(text: str) -> str:
+    return sha256(text.encode(errors="surrogatepass")).hexdigest()
+
+
+def plain_value(value: Any, keep: Callable[[type], bool] | None = None) -> Any:
+    """Return a copy of a nested value in which subclasses of built-in types are replaced by those types.
+
+    As in MessagePack, this applies to `str`, `int`, `float`, `bytes`, `dict`, `list` and `tuple`, also as keys of a
+    dict, and a `bytearray` or `memoryview` becomes `bytes`. A member of an enum becomes its value. Any other object is
+    not copied, and the serializer accepts or refuses it.
+
+    Args:
+        value: The value, which is not changed.
+        keep: Tells whether to leave the instances of a class as they are. Pass `serializer.is_registered`, so that the
+            types which an application has registered arrive as those types.
+
+    Raises:
+        SerializationError: The value is nested too deeply, or contains itself.
+    """
+    try:
+        return _plain(value, keep)
+    except RecursionError:
+        raise SerializationError("the value is nested too deeply, or contains itself") from None
+
+
+def _plain(value: Any, keep: Callable[[type], bool] | None) -> Any:
+    kind = type(value)
+    if kind in _SCALARS:
+        return value
+    if keep is not None and kind is not dict and kind is not list and any(map(keep, kind.__mro__)):
+        return value
+    if isinstance(value, dict):
+        return {_plain(key, keep): _plain(each, keep) for key, each in value.items()}
+    if isinstance(value, list):
+        return [_plain(each, keep) for each in value]
+    if isinstance(value, tuple):
+        return tuple(_plain(each, keep) for each in value)
+    if isinstance(value, str):
+        return str.__str__(value)
+    if isinstance(value, int):
+        return int.__int__(value)
+    if isinstance(value, float):
+        return float.__float__(value)
+    if isinstance(value, bytes | bytearray | memoryview):
+        return bytes(memoryview(value))
+    if isinstance(value, Enum):
+        return _plain(value.value, keep)
+    return value
+
+
+def stored_ttl(timeout: Any) -> float:
+    """Return a timeout as seconds from 0 to a century, the longest `ttl` that resources accept.
+
+    A longer or infinite timeout becomes a century. A negative one becomes 0, which is not a valid `ttl`: the caller
+    removes the entry, or does not write it.
+
+    Args:
+        timeout: A `timedelta`, or seconds as anything that `float` accepts. The caller decides what None means.
+
+    Raises:
+        ConfigurationError: The timeout is not a number.
+    """
+    try:
+        seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else float(timeout)
+    except OverflowError:  # an int beyond the range of float
+        seconds = CENTURY_SECONDS if timeout > 0 else 0.0
+    except (TypeError, ValueError):
+        seconds = float("nan")
+    if seconds != seconds:
+        raise ConfigurationError(f"a timeout is a number of seconds or a timedelta, not {timeout!r}")
+    return max(0.0, min(seconds, float(CENTURY_SECONDS)))
