@@ -1,0 +1,150 @@
+"""A call with a `FailFast` timeout fails in an outage, and waits for a cluster that is only busy."""
+
+import asyncio
+from collections.abc import Awaitable
+from typing import Any
+
+import pytest
+
+from copycat.errors import CommandTimeoutError, CopycatError, Outcome, OverloadedError, QueryTimeoutError
+from copycat.raft.client.connections import Carried, Channel
+from copycat.raft.client.loan import PreparedCall
+from copycat.raft.client.options import ClientState
+from copycat.raft.protocol.wire import HEADER_BATCH, Reason, Tag
+from copycat.util.fail_fast import FailFast
+from copycat.util.waiting import check_timeout
+from tests.raft.client.frames import rejected
+from tests.raft.client.loops import Cluster, ask, now, reach, say, virtual
+
+FAST = FailFast.of(1.5, 30.0)
+AT_ONCE = 0.02
+
+
+async def failure(call: Awaitable[Any], kind: type[CopycatError], cause: str) -> float:
+    """Return the seconds until a call fails with this error."""
+    began = now()
+    with pytest.raises(kind, match=cause):
+        await call
+    return now() - began
+
+
+def refuse_writes(cluster: Cluster, refused: set[bytes]) -> None:
+    """Refuse each batch that has one of these words, as a leader with a full disk does."""
+    serve = cluster.model.serve
+
+    def serve_or_refuse(frame: bytes, connection: Any) -> list[bytes]:
+        if frame[0] == Tag.BATCH and any(word in frame for word in refused):
+            _, session, first, *_ = HEADER_BATCH.unpack_from(frame)
+            return [rejected(first, Reason.NO_SPACE, "the disk is full", session=session)]
+        return serve(frame, connection)
+
+    cluster.model.serve = serve_or_refuse  # type: ignore[method-assign]  # a fault
+
+
+@virtual
+async def test_a_request_waits_once_for_an_unreachable_server_and_other_calls_wait_on() -> None:
+    async with Cluster() as cluster:
+        client = await cluster.client(session_timeout=60)
+        await cluster.a.close()
+        await reach(client, ClientState.SUSPENDED)
+        patient = say(client, "patient")
+
+        assert await failure(say(client, "a", timeout=FAST), CopycatError, "refused") == pytest.approx(1.5, abs=AT_ONCE)
+        assert await failure(say(client, "b", timeout=FAST), CopycatError, "refused") < AT_ONCE
+        assert await failure(ask(client, timeout=FAST), QueryTimeoutError, "refused") < AT_ONCE
+
+        await cluster.a.open()
+        await patient
+        assert await ask(client, timeout=FAST) == 1
+
+
+@pytest.mark.parametrize("patience", [0.1, 1.5, 5.0])
+@virtual
+async def test_a_request_waits_once_for_a_silent_server(patience: float) -> None:
+    timeout = FailFast.of(patience, 30.0)
+    async with Cluster() as cluster:
+        client = await cluster.client(session_timeout=60)
+        await asyncio.sleep(3)  # an idle server owes nothing
+        cluster.a.is_mute = True
+        first = say(client, "a", timeout=timeout)
+        await asyncio.sleep(patience * 0.9)
+
+        waited = await failure(ask(client, timeout=timeout), QueryTimeoutError, "silent for|no leader|no answer for")
+        assert waited == pytest.approx(patience * 0.1, abs=AT_ONCE)
+        assert isinstance(first.exception(), CommandTimeoutError)
+        later = say(client, "b", timeout=timeout)
+        assert await failure(later, CopycatError, "not sent") < AT_ONCE
+        assert later.exception().outcome is Outcome.NOT_APPLIED  # type: ignore[union-attr]  # it has failed
+
+        cluster.a.is_mute = False
+        cluster.a.announce()
+        await asyncio.sleep(AT_ONCE)
+        assert await ask(client, timeout=timeout) == 1
+
+
+@pytest.mark.parametrize("patience", [0.1, 1.5])
+@virtual
+async def test_a_call_waits_for_a_slow_server_up_to_its_limit(patience: float) -> None:
+    timeout = FailFast.of(patience, 30.0)
+    async with Cluster() as cluster:
+        client = await cluster.client(session_timeout=60)
+        until = now() + 6
+        cluster.a.drop = lambda frame: frame[0] == Tag.RESULTS and now() < until
+        await say(client, "slow", timeout=timeout)
+        assert now() >= until
+
+        until = now() + 100
+        waited = await failure(say(client, "stuck", timeout=timeout), CommandTimeoutError, "no answer came in time")
+        assert waited == pytest.approx(30, abs=AT_ONCE)
+
+
+@virtual
+async def test_a_server_is_not_silent_while_a_large_frame_arrives(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with Cluster() as cluster:
+        client = await cluster.client(session_timeout=60)
+        began = now()
+        flow = property(lambda _: Carried(received=int(1000 * min(now() - began, 4)), is_receiving=True))
+        monkeypatch.setattr(Channel, "flow", flow)
+        cluster.a.is_mute = True
+
+        assert 4 < await failure(ask(client, timeout=FAST), QueryTimeoutError, "no answer") < 7
+
+
+@virtual
+async def test_calls_behind_a_write_that_waits_for_room_fail_until_there_is_room() -> None:
+    async with Cluster() as cluster:
+        client = await cluster.client()
+        refused = {b"patient"}
+        refuse_writes(cluster, refused)
+        patient = say(client, "patient")
+
+        assert await failure(ask(client, timeout=FAST), QueryTimeoutError, "disk is full") < 1.5 + AT_ONCE
+        assert await failure(say(client, "a", timeout=FAST), OverloadedError, "disk is full") < AT_ONCE
+
+        refused.clear()
+        await patient
+        assert await ask(client, timeout=FAST) == 1
+
+
+@virtual
+async def test_a_refused_write_leaves_reads_removals_and_later_writes_alone() -> None:
+    async with Cluster() as cluster:
+        client = await cluster.client()
+        refused = {b"put"}
+        refuse_writes(cluster, refused)
+        await failure(say(client, "put", timeout=FAST), OverloadedError, "disk is full")
+
+        assert await ask(client, timeout=FAST) == 0
+        await say(client, "remove", timeout=FAST)
+        await failure(say(client, "put", timeout=FAST), OverloadedError, "disk is full")
+        await asyncio.sleep(60)
+        refused.clear()
+        began = now()
+        await say(client, "put", timeout=FAST)
+        assert now() - began < AT_ONCE
+
+
+def test_a_call_that_a_thread_has_prepared_keeps_its_timeout() -> None:
+    left = PreparedCall(b"", check_timeout(FAST), None, "get").seconds_left
+    assert isinstance(left, FailFast)
+    assert (left.patience, left.limit) == (1.5, 30.0)
