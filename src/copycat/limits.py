@@ -11,6 +11,7 @@ import copycat  # noqa: F401  # first: see there what happens if a file of this 
 # isort: split
 
 from collections.abc import Mapping
+from contextlib import suppress
 from math import floor
 from time import time
 from typing import Any, ClassVar, Final
@@ -18,8 +19,8 @@ from typing import Any, ClassVar, Final
 import limits
 
 from copycat.blocking import DistributedMap
-from copycat.errors import CopycatError
-from copycat.plugins import PATIENCE_SECONDS, Location, check_framework
+from copycat.errors import ConflictError, CopycatError
+from copycat.plugins import PATIENCE_SECONDS, Location, check_framework, stored_key, stored_ttl
 
 try:
     from limits.storage import MovingWindowSupport, SlidingWindowCounterSupport, Storage
@@ -30,6 +31,10 @@ except ImportError:
 
 HITS: Final = "limits/hits"
 WINDOWS: Final = "limits/windows"
+END: Final = " ends"
+"""Follows the key of a fixed window in the key of its end."""
+END_KEY_BYTES: Final = 4095 - len(END)
+"""The longest key that has room for END behind it."""
 
 Hit = tuple[float, int]
 """When, and how many at once."""
@@ -45,7 +50,7 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
     """A storage of `limits`. To count a hit of a fixed window is one command.
 
     uri: a directory, as copycat:///srv/shop/data, or servers. open: arguments of `copycat.open`. socket_timeout: the
-    seconds that a request waits for a cluster which is away.
+    seconds after which calls fail while the cluster is unreachable or silent.
     """
 
     STORAGE_SCHEME: ClassVar[list[str]] = ["copycat"]
@@ -87,14 +92,14 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
 
     def reset(self) -> int | None:
         """Forget all limits. The result is how many there were."""
-        counts = self._hits, self._windows
-        number = sum(each.size() for each in counts)
-        for each in counts:
-            each.clear()
+        number = self._windows.size() + sum(not key.endswith(END) for key in self._hits.keys())  # noqa: SIM118
+        self._hits.clear()
+        self._windows.clear()
         return number
 
     def clear(self, key: str) -> None:
         """Forget a limit."""
+        key = _key(key)
         for counts, each in ((self._hits, key), (self._hits, _end(key)), (self._windows, key)):
             counts.remove(each)
 
@@ -105,11 +110,13 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
 
         elastic_expiry: whether it begins again with each hit, as a strategy of `limits` 4 has it.
         """
-        hits = self._hits.add(key, amount, ttl=expiry)
+        key = _key(key)
+        ttl = _ttl(expiry)
+        hits = self._hits.add(key, amount, ttl=ttl)
         if elastic_expiry:
-            self._hits.touch(key, ttl=expiry)
+            self._hits.touch(key, ttl=ttl)
         if elastic_expiry or hits == amount:
-            self._hits.start.put(_end(key), int((time() + expiry) * 1000), ttl=expiry)
+            self._hits.start.put(_end(key), int((time() + expiry) * 1000), ttl=ttl)
         return hits
 
     def get(self, key: str) -> int:
@@ -121,14 +128,20 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
         return self._window(key)[1]
 
     def _window(self, key: str) -> tuple[int, float]:
-        found, now = self._hits.get_many([key, _end(key)]), time()
-        end = found.get(_end(key), 0) / 1000
+        key = _key(key)
+        found = self._hits.get_many([key, _end(key)])
+        now = time()
+        if _end(key) not in found:  # the first hit has not written it yet, or an outage came in between
+            return found.get(key, 0), now
+        end = found[_end(key)] / 1000
         return (found.get(key, 0), end) if end > now else (0, now)
 
     # -- moving window -------------------------------------------------------------------------------------------------
 
     def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         """Count hits, unless there were too many in the last `expiry` seconds. The result is whether they count."""
+        if amount <= 0:  # as on Redis, this is not recorded, and gives nothing back
+            return self.get_moving_window(key, limit, expiry)[1] + amount <= limit
 
         def hit(old: list[Hit] | None) -> list[Hit]:
             now = time()
@@ -138,16 +151,24 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
             return [(now, amount), *recent]
 
         try:
-            self._windows.update(key, hit, ttl=expiry)
+            while True:
+                # A conflict means that other processes were counting hits, so the cluster is busy and has no outage.
+                with suppress(ConflictError):
+                    self._windows.update(_key(key), hit, ttl=_ttl(expiry))
+                    return True
         except _FullError:
             return False
-        return True
 
     def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
-        """Return when the first hit was that still counts, and how many do."""
+        """Return the time of the oldest hit that still counts, and how many do. Only the newest `limit` count."""
         now = time()
-        recent = [each for each in self._windows.get(key) or () if each[0] >= now - expiry]
-        return (recent[-1][0], sum(number for _, number in recent)) if recent else (now, 0)
+        oldest = now
+        count = 0
+        for moment, number in self._windows.get(_key(key)) or ():
+            if count < limit and moment >= now - expiry and number > 0:
+                oldest = moment
+                count += number
+        return oldest, min(count, limit)
 
     # -- sliding window: this one, and of the one before the share that is not over ------------------------------------
 
@@ -157,19 +178,25 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
         earlier = before * rest / expiry
         if floor(earlier + now_there) + amount > limit:
             return False
-        current = self.sliding_window_keys(key, expiry, time())[1]
-        if floor(earlier + self._hits.add(current, amount, ttl=2 * expiry)) > limit:
-            self._hits.add(current, -amount, ttl=2 * expiry)  # others were faster
+        current = _key(self.sliding_window_keys(key, expiry, time())[1])
+        ttl = _ttl(2 * expiry)
+        if floor(earlier + self._hits.add(current, amount, ttl=ttl)) > limit:
+            self._hits.add(current, -amount, ttl=ttl)  # others were faster
             return False
         return True
 
     def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
         """The hits of the window before and for how long they count, and the same of this one."""
         now = time()
-        before, this = self.sliding_window_keys(key, expiry, now)
+        before, this = map(_key, self.sliding_window_keys(key, expiry, now))
         found = self._hits.get_many([before, this])
         rest = expiry - now % expiry
-        return found.get(before, 0), rest if before in found else 0.0, found.get(this, 0), rest + expiry
+        return (
+            found.get(before, 0),
+            rest if before in found else 0.0,
+            found.get(this, 0),
+            rest + expiry if found else 0.0,
+        )
 
     def clear_sliding_window(self, key: str, expiry: int) -> None:
         """Forget a limit."""
@@ -177,5 +204,13 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
             self.clear(each)
 
 
+def _key(key: object) -> str:
+    return stored_key(f"{key}")  # the Redis storage also formats it, to add its prefix
+
+
 def _end(key: str) -> str:
-    return f"{key} ends"
+    return stored_key(key, END_KEY_BYTES) + END
+
+
+def _ttl(expiry: float) -> float:
+    return max(stored_ttl(expiry), 0.001)  # a window of no length ends at once

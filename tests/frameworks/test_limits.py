@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from copycat.errors import CopycatError
+from copycat.blocking import DistributedMap
+from copycat.errors import ConflictError, CopycatError
 from copycat.plugins import Location
 
 limits = pytest.importorskip("limits")
@@ -47,6 +48,35 @@ def test_a_window_that_is_over_counts_no_longer(url: str) -> None:
     assert storage.get_expiry("short") > end + 90
 
 
+def test_hits_count_although_the_end_of_their_window_was_not_written(url: str, place: Location) -> None:
+    storage = limits.storage.storage_from_string(url)
+    place.handle("limits/hits", DistributedMap[str, int]).add("interrupted", 2, ttl=100)
+
+    assert storage.get("interrupted") == 2
+
+
+def test_a_moving_window_tries_again_while_other_processes_are_faster(
+    url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    storage = limits.storage.storage_from_string(url)
+    update = DistributedMap.update
+
+    def lose_once(*_: object, **__: object) -> None:
+        monkeypatch.setattr(DistributedMap, "update", update)
+        raise ConflictError("others wrote each time")
+
+    monkeypatch.setattr(DistributedMap, "update", lose_once)
+
+    assert storage.acquire_entry("contended", 1, 100) is True
+    assert storage.acquire_entry("contended", 1, 100) is False
+
+
+def test_an_identifier_need_not_be_valid_text(url: str) -> None:
+    limiter = STRATEGIES[0](limits.storage.storage_from_string(url))
+
+    assert [limiter.hit(limits.parse("1/hour"), each) for each in ("\udcff", "\udcfe", "\udcff")] == [True, True, False]
+
+
 def test_the_strategies_of_limits_4_count_too(url: str) -> None:
     storage = limits.storage.storage_from_string(url)
     storage.incr("elastic", 100, elastic_expiry=True, amount=2)
@@ -61,7 +91,7 @@ def test_a_storage_says_whether_it_works_and_forgets_all(url: str, place: Locati
     storage.reset()
     storage.incr("one", 100)
 
-    assert (storage.check(), storage.reset(), storage.get("one")) == (True, 2, 0)
+    assert (storage.check(), storage.reset(), storage.get("one")) == (True, 1, 0)
     with pytest.raises(CopycatError, match="storage_uri: 'copycat://data' names no port"):
         limits.storage.storage_from_string("copycat://data")
 
