@@ -8,13 +8,14 @@ import sys
 import tomllib
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
 import copycat
 from copycat import atomic, collections
 from copycat.blocking import DistributedCounter
-from copycat.errors import ConfigurationError, OverloadedError
+from copycat.errors import CommandTimeoutError, ConfigurationError, ConnectError, OverloadedError
 from copycat.plugins import Location, Parts, check_framework
 from copycat.util.waiting import Backoff
 from tests.site.interface import MODULES
@@ -176,6 +177,95 @@ def test_parts_count_in_a_quota_and_none_stay_of_a_value_that_is_refused(place: 
     while place.loop.wait(entries.size) > len(Parts.keys_of(names[0])):
         Backoff(0.01).block()
     assert [place.loop.wait(parts.read, name) for name in names] == [LARGE]
+
+
+class Unreachable:
+    """A map whose removals fail while `is_away`."""
+
+    def __init__(self, entries: Any) -> None:
+        self._entries = entries
+        self.is_away = True
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._entries, name)
+
+    async def remove(self, key: str) -> None:
+        if self.is_away:
+            raise ConnectError("connection refused")
+        await self._entries.remove(key)
+
+
+def write_value(place: Location, parts: Parts, value: str = "x") -> str:
+    return place.loop.wait(parts.write, value, lambda name: asyncio.sleep(0, name))
+
+
+def wait_for_size(place: Location, entries: Any, size: int) -> None:
+    for _ in range(2000):
+        if place.loop.wait(entries.size) == size:
+            return
+        Backoff(0.01).block()
+    pytest.fail(f"the map has {place.loop.wait(entries.size)} parts, not {size}")
+
+
+def test_a_bounded_number_of_removals_is_finished_after_an_outage(
+    place: Location, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("copycat.plugins.REMOVALS_MAX", 2)
+    entries = Unreachable(place.handle("parts/outage", collections.DistributedMap[str, bytes]))
+    parts = Parts(place.loop, entries)
+    names = [write_value(place, parts) for _ in range(3)]
+
+    async def remove_all() -> None:
+        for name in names:
+            await parts.remove(name)
+
+    place.loop.wait(remove_all)
+    entries.is_away = False
+
+    wait_for_size(place, entries, 1)
+    assert "2 removals wait already" in caplog.text
+
+
+def test_a_removal_that_is_cancelled_is_finished(place: Location) -> None:
+    entries = place.handle("parts/cancelled", collections.DistributedMap[str, bytes])
+    parts = Parts(place.loop, entries)
+    name = write_value(place, parts, LARGE)
+
+    async def begin_to_remove() -> None:
+        removing = asyncio.create_task(parts.remove(name))
+        await asyncio.sleep(0)
+        removing.cancel()
+
+    place.loop.wait(begin_to_remove)
+
+    wait_for_size(place, entries, 0)
+
+
+@pytest.mark.parametrize("late", [None, False, OverloadedError("the disk is full")], ids=["kept", "lost", "refused"])
+def test_parts_follow_the_late_outcome_of_the_command_that_keeps_their_name(place: Location, late: Any) -> None:
+    entries = place.handle(f"parts/{late}", collections.DistributedMap[str, bytes])
+
+    async def write() -> None:
+        operation = asyncio.get_running_loop().create_future()
+
+        async def refer(_name: str) -> None:
+            raise CommandTimeoutError("no answer in time", operation=operation)
+
+        with pytest.raises(CommandTimeoutError):
+            await Parts(place.loop, entries).write("x", refer)
+        assert await entries.size() == 1
+        (operation.set_exception if isinstance(late, Exception) else operation.set_result)(late)
+        await entries.size()  # a removal would be called meanwhile
+
+    place.loop.wait(write)
+
+    wait_for_size(place, entries, 1 if late is None else 0)
+
+
+def test_text_in_parts_need_not_be_valid(place: Location) -> None:
+    parts = Parts(place.loop, place.handle("parts/text", collections.DistributedMap[str, bytes]))
+
+    assert place.loop.wait(parts.read, write_value(place, parts, "é\udcff")) == "é\udcff"
 
 
 def test_a_call_does_not_wait_for_all_parts_of_a_large_value(place: Location) -> None:
