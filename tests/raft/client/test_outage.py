@@ -11,6 +11,7 @@ from copycat.raft.client.connections import Carried, Channel
 from copycat.raft.client.loan import PreparedCall
 from copycat.raft.client.options import ClientState
 from copycat.raft.protocol.wire import HEADER_BATCH, Reason, Tag
+from copycat.resource.subscription import Subscription
 from copycat.util.fail_fast import FailFast
 from copycat.util.waiting import check_timeout
 from tests.raft.client.frames import rejected
@@ -28,14 +29,14 @@ async def failure(call: Awaitable[Any], kind: type[CopycatError], cause: str) ->
     return now() - began
 
 
-def refuse_writes(cluster: Cluster, refused: set[bytes]) -> None:
+def refuse_writes(cluster: Cluster, refused: set[bytes], reason: Reason = Reason.NO_SPACE) -> None:
     """Refuse each batch that has one of these words, as a leader with a full disk does."""
     serve = cluster.model.serve
 
     def serve_or_refuse(frame: bytes, connection: Any) -> list[bytes]:
         if frame[0] == Tag.BATCH and any(word in frame for word in refused):
             _, session, first, *_ = HEADER_BATCH.unpack_from(frame)
-            return [rejected(first, Reason.NO_SPACE, "the disk is full", session=session)]
+            return [rejected(first, reason, "the disk is full", session=session)]
         return serve(frame, connection)
 
     cluster.model.serve = serve_or_refuse  # type: ignore[method-assign]  # a fault
@@ -142,6 +143,49 @@ async def test_a_refused_write_leaves_reads_removals_and_later_writes_alone() ->
         began = now()
         await say(client, "put", timeout=FAST)
         assert now() - began < AT_ONCE
+
+
+@virtual
+async def test_a_bulk_write_that_is_refused_one_by_one_ends_after_the_patience() -> None:
+    async with Cluster() as cluster:
+        client = await cluster.client()
+        refuse_writes(cluster, {b"put"}, Reason.NO_MEMORY)
+        serve = cluster.model.serve
+
+        def serve_slowly(frame: bytes, connection: Any) -> list[bytes]:
+            asyncio.get_running_loop().call_later(0.01, cluster.a.tell, *serve(frame, connection))
+            return []
+
+        cluster.model.serve = serve_slowly  # type: ignore[method-assign]  # a round trip takes time
+        began = now()
+        puts = asyncio.gather(*(say(client, "put", timeout=FAST) for _ in range(500)), return_exceptions=True)
+        await say(client, "remove", timeout=FAST)
+
+        assert {type(each) for each in await puts} == {OverloadedError}
+        assert now() - began < 1.6
+
+
+@virtual
+async def test_a_listener_pauses_between_registrations_that_fail_fast() -> None:
+    async with Cluster() as cluster:
+        client = await cluster.client(session_timeout=60)
+        attempts: list[asyncio.Future[Any]] = []
+
+        def listen() -> asyncio.Future[Any]:
+            attempts.append(say(client, "listen", timeout=FAST))
+            return attempts[-1]
+
+        subscription = Subscription[str]("news", listen, lambda: say(client, "unlisten"), client)
+        await subscription.add(print, on_gap=lambda: None)
+        await cluster.a.close()
+        await reach(client, ClientState.SUSPENDED)
+        subscription.ask_again()
+        await asyncio.sleep(5)
+        assert len(attempts) < 20
+
+        await cluster.a.open()
+        await asyncio.sleep(1)
+        assert attempts[-1].exception() is None
 
 
 def test_a_call_that_a_thread_has_prepared_keeps_its_timeout() -> None:
