@@ -78,7 +78,7 @@ def stored_key(key: object, limit_bytes: int = KEY_BYTES_MAX) -> str:
 
 
 class OriginalKey(NamedTuple):
-    """What a stored key tells about the key that the application passed."""
+    """The key that the application passed, as far as its stored form tells."""
 
     text: str
     """The key, or its beginning if it was shortened."""

@@ -172,7 +172,7 @@ async def test_a_listener_pauses_between_registrations_that_fail_fast() -> None:
         attempts: list[asyncio.Future[Any]] = []
 
         def listen() -> asyncio.Future[Any]:
-            attempts.append(say(client, "listen", timeout=FAST))
+            attempts.append(say(client, f"listen {len(attempts)}", timeout=FAST))
             return attempts[-1]
 
         subscription = Subscription[str]("news", listen, lambda: say(client, "unlisten"), client)
