@@ -176,7 +176,7 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
         """Count hits, unless that were too many. The result is whether they count."""
         before, rest, now_there, _ = self.get_sliding_window(key, expiry)
         earlier = before * rest / expiry
-        if floor(earlier + now_there) + amount > limit:
+        if amount > limit or floor(earlier + now_there) + amount > limit:
             return False
         current = _key(self.sliding_window_keys(key, expiry, time())[1])
         ttl = _ttl(2 * expiry)

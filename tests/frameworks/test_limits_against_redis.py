@@ -6,6 +6,7 @@ sequences avoid them.
 
 import os
 import random
+import time
 from enum import Enum
 from types import SimpleNamespace
 from uuid import UUID
@@ -82,6 +83,8 @@ def calls(strategy, seed, count, clock=None):
         name = choices.choices(
             ["hit", "test", "get_window_stats", "clear", "storage", "check", "reset"], [30, 12, 15, 3, 36, 2, 2]
         )[0]
+        if name == "get_window_stats" and strategy == "sliding-window-counter":
+            time.sleep(0.001)  # in the millisecond of a first hit, Redis says that the window ends now
         if name == "storage":
             method, *arguments = choices.choices(own, [4] * (len(own) - 1) + [1])[0]
             yield f"storage.{method}", arguments, {}
@@ -118,14 +121,25 @@ def differences(limiters, sequence):
     return found
 
 
-def limiters_of(strategy, *urls, **options):
-    kind = limits.strategies.STRATEGIES[strategy]
-    return [kind(limits.storage.storage_from_string(url, **options)) for url in urls]
+@pytest.fixture
+def limiters_of():
+    """Make a limiter for each URL, and close the connections to Redis after the test."""
+    storages = []
+
+    def make(strategy, *urls, **options):
+        made = [limits.storage.storage_from_string(url, **options) for url in urls]
+        storages.extend(made)
+        return list(map(limits.strategies.STRATEGIES[strategy], made))
+
+    yield make
+    for storage in storages:
+        if isinstance(storage, limits.storage.RedisStorage):
+            storage.get_connection().close()
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("strategy", STRATEGIES)
-def test_every_call_gives_the_result_of_redis(strategy, seed, url, redis_server, clock):
+def test_every_call_gives_the_result_of_redis(strategy, seed, url, redis_server, clock, limiters_of):
     limiters = limiters_of(strategy, url, redis_server.url(), wrap_exceptions=bool(seed % 2))
     for each in limiters:
         each.storage.reset()
@@ -134,7 +148,9 @@ def test_every_call_gives_the_result_of_redis(strategy, seed, url, redis_server,
 
 
 @pytest.mark.long
-def test_every_call_fails_as_on_redis_during_a_restart_and_the_counts_survive(tmp_path, redis_server, clock):
+def test_every_call_fails_as_on_redis_during_a_restart_and_the_counts_survive(
+    tmp_path, redis_server, clock, limiters_of
+):
     with running_server(tmp_path) as server:
         urls = [f"{server.url}/{number}" for number in range(len(STRATEGIES))]
         pairs = {
