@@ -9,7 +9,8 @@ from django.contrib.sessions.backends.cache import SessionStore as CachedSession
 
 from copycat.collections import DistributedMap
 from copycat.django.apps import shared_location
-from copycat.django.cache import Cache, Stored
+from copycat.django.cache import Cache
+from copycat.django.live_copy import Stored
 from copycat.plugins import TROUBLE
 
 _log = logging.getLogger(__name__)
@@ -79,8 +80,3 @@ class SessionCache(Cache):
 
     def _entries(self) -> Any:
         return self._location.handle(PATH, Sessions)
-
-    async def _add(self, entries: Any, key: str, value: Stored, lifetime: float | None) -> bool:
-        if lifetime == 0:  # it is over already
-            return not await entries.contains_key(key)
-        return await entries.put_if_absent(key, value, ttl=lifetime) is None

@@ -1,0 +1,271 @@
+"""The lock of `cache.lock`: an entry of a map, whose value is the token of its holder.
+
+It is not a `DistributedLock`, for two reasons. Processes of release 0.9 use the same entries, and must be excluded
+during an upgrade. And in redis-py's interface, a lock with a timeout outlives its process, and another may release it.
+"""
+
+import asyncio
+import threading
+import time
+from asyncio import Future
+from contextlib import suppress
+from math import inf
+from types import SimpleNamespace
+from typing import Any, Self, TypeVar
+from uuid import uuid4
+from weakref import finalize
+
+from copycat import PersistenceMode
+from copycat.collections import DistributedMap
+from copycat.coordination.claims import may_be_late
+from copycat.errors import (
+    ClosedError,
+    CommandTimeoutError,
+    ConfigurationError,
+    IndeterminateError,
+    LockLostError,
+    LockTimeoutError,
+    Outcome,
+    SessionExpiredError,
+)
+from copycat.plugins import Location, Loop, stored_key, stored_ttl
+
+T = TypeVar("T")
+
+Locks = DistributedMap[str, str]
+
+
+class CacheLock:
+    """A lock among all processes, with the interface of redis-py's lock.
+
+    A lock without a `timeout` ends with the session of its process: when the process ends, or when the cluster has not
+    heard from it for `session_timeout` (5 seconds), as in a long pause. The holder is not interrupted then. `owned`
+    returns False, and `release` raises LockLostError.
+
+    An `acquire` that raises, whatever the reason, leaves the lock free. Calls raise CopycatError while the cluster is
+    unreachable, and `acquire` also does while its disk is full.
+
+    Args:
+        timeout: Seconds after which the lock is free again. None: when it is released, or its session ends.
+        sleep: Seconds between two attempts.
+        blocking: Whether `acquire` waits for the lock.
+        blocking_timeout: Seconds that `acquire` waits. None: no limit.
+        thread_local: Whether only the thread that acquired the lock can release it.
+    """
+
+    def __init__(
+        self,
+        location: Location,
+        path: str,
+        name: str,
+        *,
+        timeout: float | None = None,
+        sleep: float = 0.1,
+        blocking: bool = True,
+        blocking_timeout: float | None = None,
+        thread_local: bool = True,
+    ) -> None:
+        self._location = location
+        self._path = path
+        self.name = name
+        self.timeout = _checked("timeout", timeout) or None
+        self.sleep = _checked("sleep", sleep)
+        self.blocking = blocking
+        self.blocking_timeout = _checked("blocking_timeout", blocking_timeout)
+        # While the lock is held, this also has `until`, and in a `with` statement `abandon`.
+        self.local: Any = threading.local() if thread_local else SimpleNamespace()
+        self.local.token = None
+
+    @property
+    def _locks(self) -> Locks:
+        return self._location.handle(self._path, Locks)
+
+    def __enter__(self) -> Self:
+        """Acquire the lock. Raises LockTimeoutError."""
+        if not self._acquire(self.sleep, self.blocking_timeout if self.blocking else 0, None, is_scoped=True):
+            raise LockTimeoutError(f"the lock {self.name!r} has another holder")
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        abandon = getattr(self.local, "abandon", None)
+        try:
+            self.release()
+        finally:
+            if abandon is not None:
+                abandon()  # does nothing, unless `release` was interrupted before it sent its command
+
+    def acquire(
+        self,
+        sleep: float | None = None,
+        blocking: bool | None = None,
+        blocking_timeout: float | None = None,
+        token: str | bytes | None = None,
+    ) -> bool:
+        """Take the lock, and return whether that succeeded in time. `token` is for `do_release` in another process."""
+        pause = self.sleep if sleep is None else _checked("sleep", sleep)
+        seconds = self.blocking_timeout if blocking_timeout is None else _checked("blocking_timeout", blocking_timeout)
+        if not (self.blocking if blocking is None else blocking):
+            seconds = 0
+        return self._acquire(pause, seconds, _stored_token(token) if token else None, is_scoped=False)
+
+    def _acquire(self, pause: float, seconds: float | None, token: str | None, *, is_scoped: bool) -> bool:
+        deadline = inf if seconds is None else time.monotonic() + seconds
+        claim = _Claim(self._location.loop, self.name, token, self.timeout)
+        try:
+            while True:
+                began = time.monotonic()
+                if claim.insert(self._locks):
+                    break
+                if not self._wait_until_free(pause, deadline):
+                    return False
+            self.local.token = claim.token
+            self.local.until = began + (self.timeout or inf)
+            if is_scoped:  # a signal may arrive before the first line of `__exit__` has run
+                self.local.abandon = finalize(self, claim.abandon)
+                self.local.abandon.atexit = False
+        except BaseException:
+            claim.abandon()
+            raise
+        return True
+
+    def _wait_until_free(self, pause: float, deadline: float) -> bool:
+        """Poll with queries, which cost no write. Returns False at the deadline."""
+        while (rest := deadline - time.monotonic()) > 0:
+            time.sleep(min(pause, rest))
+            if not self.locked():
+                return True
+        return False
+
+    def release(self) -> None:
+        """Free the lock. Raises LockLostError if this does not hold it, as when its `timeout` is over."""
+        token = self._token()
+        abandon = getattr(self.local, "abandon", None)
+        held = self.local.token
+        released = self._location.loop.start(_release, self._locks, self.name, token)
+        if self.local.token is held:  # without `thread_local`, the next holder may have stored its token already
+            self.local.token = None
+        if abandon is not None:
+            abandon.detach()
+        if not released.get(self._location.seconds):
+            raise self._lost()
+
+    def do_release(self, token: str | bytes) -> None:
+        """Free the lock if it was acquired with this token, as `release` does. After an outage it is freed, too."""
+        released = self._location.loop.start(_release, self._locks, self.name, _stored_token(token))
+        if not released.get(self._location.seconds):
+            raise self._lost()
+
+    def locked(self) -> bool:
+        """Whether it has a holder."""
+        return self._location.loop.call(self._locks.contains_key, self.name)
+
+    def owned(self) -> bool:
+        """Whether this is its holder."""
+        if getattr(self.local, "token", None) is None:
+            return False
+        holder: str | None = self._location.loop.call(self._locks.get, self.name)
+        return holder == self._token()
+
+    def extend(self, additional_time: float, replace_ttl: bool = False) -> bool:
+        """Hold the lock for more seconds, which count from now with `replace_ttl`. Raises LockLostError."""
+        if self.timeout is None:
+            raise ConfigurationError(f"the lock {self.name!r} has no timeout that could be extended")
+        token = self._token()
+        now = time.monotonic()
+        rest = 0 if replace_ttl else max(0, getattr(self.local, "until", now) - now)
+        seconds = stored_ttl(rest + _checked("additional_time", additional_time))
+        if seconds == 0:  # redis-py leaves the expiry as it is
+            if not self.owned():
+                raise self._lost()
+            return True
+        if not self._location.loop.call(self._locks.replace, self.name, token, token, ttl=seconds):
+            raise self._lost()
+        self.local.until = now + seconds
+        return True
+
+    def reacquire(self) -> bool:
+        """Have its `timeout` begin again, as `extend` does."""
+        return self.extend(self.timeout or 0, replace_ttl=True)
+
+    def _token(self) -> str:
+        token = getattr(self.local, "token", None)
+        if token is None:
+            raise self._lost()
+        return _stored_token(token)
+
+    def _lost(self) -> LockLostError:
+        return LockLostError(
+            f"the lock {self.name!r} is not held here: it was not acquired, or its timeout or its session has ended"
+        )
+
+
+class _Claim:
+    """The attempts of one `acquire`. If the caller is interrupted, `abandon` undoes the last attempt."""
+
+    def __init__(self, loop: Loop, name: str, token: str | None, timeout: float | None) -> None:
+        self.token = token or uuid4().hex
+        self._is_token_unique = token is None
+        self._loop = loop
+        self._name = name
+        self._timeout = timeout
+        self._attempt: tuple[Locks, Future[bool]] | None = None
+
+    def insert(self, locks: Locks) -> bool:
+        """Try to take the lock, and return whether that succeeded."""
+        return self._loop.wait(self._insert, locks)
+
+    def abandon(self) -> None:
+        """Release the lock if the last attempt has taken it, or still does. This does not wait."""
+        self._loop.tell(self._undo)
+
+    def _insert(self, locks: Locks) -> Future[bool]:
+        if self._timeout is None:
+            inserted = locks.insert(self._name, self.token, mode=PersistenceMode.EPHEMERAL)
+        else:
+            inserted = locks.insert(self._name, self.token, ttl=stored_ttl(self._timeout))
+        self._attempt = locks, inserted
+        return asyncio.shield(inserted)  # `_undo` needs the result after the caller has given up
+
+    def _undo(self) -> None:
+        if self._attempt is None:
+            return
+        locks, inserted = self._attempt
+        if inserted.done() and isinstance(error := inserted.exception(), CommandTimeoutError):
+            inserted = error.operation
+        if inserted.done():
+            error = inserted.exception()
+            has_failed = getattr(error, "outcome", None) is Outcome.NOT_APPLIED if error else not inserted.result()
+            if has_failed:
+                return
+        elif not self._is_token_unique:  # the present holder may have the same token, so only the result can tell
+            inserted.add_done_callback(lambda _: self._undo())
+            return
+        _release_unless_closed(locks, self._name, self.token)
+
+
+def _release(locks: Locks, name: str, token: str) -> Future[bool]:
+    """Remove a lock's entry, however long the cluster is unreachable. Called on the loop."""
+
+    def repeat_in_next_session(removed: Future[bool]) -> None:
+        # A lock with a timeout does not end with the session in which its release was lost.
+        if not removed.cancelled() and isinstance(removed.exception(), SessionExpiredError | IndeterminateError):
+            _release_unless_closed(locks, name, token)
+
+    removal = may_be_late(locks.remove(name, token, timeout=None))
+    removal.add_done_callback(repeat_in_next_session)
+    return removal
+
+
+def _release_unless_closed(locks: Locks, name: str, token: str) -> None:
+    with suppress(ClosedError):
+        _release(locks, name, token)
+
+
+def _stored_token(token: str | bytes) -> str:
+    return stored_key(token, 1 << 20)  # release 0.9 stored text of any length as it is
+
+
+def _checked(name: str, seconds: T) -> T:
+    if seconds is not None and not (isinstance(seconds, int | float) and 0 <= seconds < inf):
+        raise ConfigurationError(f"{name} of a lock is a number of seconds from 0 on, not {seconds!r}")
+    return seconds

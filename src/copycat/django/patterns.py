@@ -1,0 +1,57 @@
+"""Redis's patterns of keys, for `keys` and `delete_pattern`."""
+
+import re
+
+from copycat.plugins import key_text, original_key, stored_key, stored_prefix
+
+
+class Pattern:
+    """A pattern with `*`, `?` and `[a-c]`, in which a backslash escapes the next character.
+
+    Attributes:
+        prefix: The text with which every stored key that matches begins.
+    """
+
+    def __init__(self, pattern: str) -> None:
+        self._expressions: list[str] = []  # one for each character or wildcard
+        literal = ""
+        is_literal = True
+        for sign in re.findall(r"\\.|\[(?:\\.|[^]])*]?|.", key_text(pattern), re.DOTALL):
+            if sign[0] in "*?[":
+                self._expressions.append(".*" if sign == "*" else "." if sign == "?" else _character_class(sign))
+                is_literal = False
+            else:
+                self._expressions.append(re.escape(sign[-1]))
+                literal += sign[-1] * is_literal
+        self.prefix = stored_prefix(literal)
+        self._only_key = stored_key(literal) if is_literal else None
+        self._expression = re.compile("".join(self._expressions), re.DOTALL)
+
+    def matches(self, stored: str) -> bool:
+        """Whether a stored key matches. Of a key that was shortened, only the beginning is known."""
+        if self._only_key is not None:
+            return stored == self._only_key
+        original = original_key(stored)
+        return self._expression.fullmatch(original.text if original.is_complete else stored) is not None
+
+    def may_match(self, stored: str) -> bool:
+        """Whether a stored key matches, or was shortened and could. A cache may delete too much, but not too little."""
+        original = original_key(stored)
+        if original.is_complete or self._only_key is not None:
+            return self.matches(stored)
+        beginning = self._expressions[: len(original.text)]
+        if ".*" in beginning:
+            beginning = beginning[: beginning.index(".*")]
+        elif len(beginning) == len(self._expressions):
+            return self.matches(stored)  # the pattern is shorter than the key
+        return re.match("".join(beginning), original.text, re.DOTALL) is not None
+
+
+def _character_class(sign: str) -> str:
+    """Translate `[a-c]` or `[^ab]` to a regular expression. As in Redis, the closing bracket may be missing."""
+    is_negated = sign.startswith("[^")
+    ranges = re.findall(r"\\(.)|([^]])(?:-([^]]))?", sign[1 + is_negated :], re.DOTALL)
+    among = "".join("-".join(map(re.escape, sorted(escaped + low + high))) for escaped, low, high in ranges)
+    if not among:
+        return "." if is_negated else "(?!)"
+    return f"[{'^' * is_negated}{among}]"
