@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from copycat.collections import CacheFigures, DistributedCache, MapMirror
-from copycat.collections.cache import ENTRY_BYTES, LIMIT_BYTES, LIMIT_BYTES_MAX
+from copycat.collections.cache import ENTRY_BYTES, IN_PARTS, LIMIT_BYTES, LIMIT_BYTES_MAX
 from copycat.errors import (
     ApplicationError,
     ClosedError,
@@ -42,6 +42,33 @@ async def pages(replicas: Replicas) -> DistributedCache[str, int]:
 
 async def there(pages: DistributedCache[str, int]) -> str:
     return "".join(await pages.get_many(["a", "b", "c", "d", "e"]))
+
+
+PARTS = f"parts-{'0' * 32}-b-2"
+REFERENCE = IN_PARTS + PARTS.encode()
+
+
+@pytest.mark.parametrize("end", ["put", "replace", "remove", "expiry", "eviction"])
+async def test_the_parts_of_a_large_value_are_removed_with_their_reference(replicas: Replicas, end: str) -> None:
+    values = await (await connect(replicas)).create("values", DistributedCache[str, bytes])
+    await values.put("large", REFERENCE, ttl=1)
+    for key in (f"{PARTS}/0", f"{PARTS}/1", "other"):
+        await values.put(key, b"x", ttl=100)
+    await values.put("large", REFERENCE, ttl=1)  # as an import does
+    assert await values.size() == 4
+
+    if end == "expiry":
+        replicas.advance(2)
+    elif end == "eviction":
+        await asyncio.gather(*map(values.touch, (f"{PARTS}/0", f"{PARTS}/1", "other")))
+        await values.set_limit((await values.figures()).used_bytes - 1)
+    elif end == "remove":
+        await values.remove("large")
+    else:
+        assert await (values.put if end == "put" else values._replace)("large", b"small")
+
+    assert set(await values.keys()) - {"large"} == {"other"}
+    assert not await values._replace("missing", b"x")
 
 
 async def test_what_was_written_or_touched_longest_ago_makes_room(pages: DistributedCache[str, int]) -> None:

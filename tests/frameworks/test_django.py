@@ -16,6 +16,8 @@ from unittest.mock import patch
 import pytest
 
 from copycat.blocking import DistributedCache
+from copycat.collections import DistributedCache as Entries
+from copycat.collections.cache import PUT, WATCH
 from copycat.errors import ConfigurationError, LockLostError, LockTimeoutError, TooLargeError
 from copycat.plugins import Location, Parts
 from tests.test_docs import ROOT, blocks
@@ -25,6 +27,8 @@ import django
 from django.conf import LazySettings, settings
 from django.core.cache import caches
 from django.test import Client, override_settings
+
+from copycat.django.stale import BATCH_SIZE
 
 EXAMPLES = Path(__file__).parent.parent.parent / "examples"
 if not settings.configured:
@@ -170,6 +174,81 @@ def test_parts_live_as_long_as_their_value_and_without_one_it_is_gone(entries: D
 
     assert cache.get_or_set("large", "again") == cache.get("large") == "again"
     assert entries.size() == 1
+
+
+@pytest.mark.parametrize("alias", ["default", "copied"])
+def test_a_small_set_is_one_call_and_removes_the_parts_of_a_large_value(
+    entries: DistributedCache[str, Any], alias: str
+) -> None:
+    cache = caches[alias]
+    cache.set("large", LARGE)
+
+    with (
+        patch.object(Entries, "command", autospec=True, side_effect=Entries.command) as command,
+        patch.object(Entries, "get", side_effect=AssertionError("the old value was read")),
+    ):
+        cache.set("large", "small")
+
+    assert [call.args[1] for call in command.call_args_list if call.args[1] != WATCH] == [PUT]  # a copy watches
+    assert list(entries.keys(None)) == [":1:large"]
+
+
+def test_concurrent_writers_leave_no_parts_behind(entries: DistributedCache[str, Any]) -> None:
+    def write(value: object) -> None:
+        caches["default"].set("large", value)
+
+    with ThreadPoolExecutor(4) as threads:
+        list(threads.map(write, [LARGE, LARGE, "small", LARGE] * 2))
+
+    assert entries.size() == (10 if caches["default"].get("large") == LARGE else 1)
+
+
+def test_a_large_value_that_is_replaced_while_it_is_read_is_no_miss(entries: DistributedCache[str, Any]) -> None:
+    cache = caches["default"]
+    cache.set("large", LARGE)
+    read = Parts.read
+
+    async def replace_and_read(parts: Parts, name: str) -> Any:
+        await parts._entries.put(":1:large", 7)
+        return await read(parts, name)
+
+    with patch.object(Parts, "read", replace_and_read):
+        assert cache.get("large") == 7
+
+
+@pytest.mark.filterwarnings("ignore::django.core.cache.backends.base.CacheKeyWarning")
+@pytest.mark.usefixtures("entries")
+def test_long_keys_and_invalid_text_are_stored_listed_and_deleted() -> None:
+    cache = caches["default"]
+    long = "token:" + "e" * 5000
+    cache.set_many({long + "a": 1, long + "b": 2, "file:\udcff": 3})
+
+    assert cache.keys("file:?") == ["file:\udcff"]
+    assert sorted(cache.get_many(cache.keys("token:*")).values()) == [1, 2]
+    assert [cache.delete_pattern(pattern) for pattern in ("other:*", "token:?", "t?x*", long + "a")] == [0, 0, 0, 1]
+    assert cache.delete_pattern("token:*b") == cache.delete_pattern("*\udcff") == 1
+
+
+def test_bulk_calls_send_their_commands_in_batches(entries: DistributedCache[str, Any]) -> None:
+    """A command's deadline counts from its call, so it must not wait behind all others."""
+    cache = caches["default"]
+    submit = Entries.command
+    in_flight: set[object] = set()
+    counts = []
+
+    def command(*arguments: Any, **options: Any) -> Any:
+        future = submit(*arguments, **options)
+        in_flight.add(future)
+        future.add_done_callback(in_flight.discard)
+        counts.append(len(in_flight))
+        return future
+
+    keys = range(BATCH_SIZE + 100)
+    with patch.object(Entries, "command", command):
+        assert cache.set_many(dict.fromkeys(keys, 1)) == []
+        cache.delete_many(keys)
+
+    assert (len(counts), max(counts), entries.size()) == (2 * len(keys), BATCH_SIZE, 0)
 
 
 KEYS = ["a", "ab", "ac", "a*", "b", "a:b", "a\\", "[", "-", "é"]

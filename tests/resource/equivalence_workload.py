@@ -33,6 +33,9 @@ ADMIN: Final = Caller("user/admin", "1")
 CALLERS: Final = (ADMIN, Caller("user/ann", "2"), Caller("user/bob", "3"))
 KEYS: Final = [encode_key(key) for key in ("a", "ab", "abc", "b", "ba", "c", -3, 1, 300, ("a", 1), ("a", "b"), b"x")]
 PREFIXES: Final = [b"", b"", *KEYS[:4]]
+PARTS: Final = f"parts-{'0' * 32}-b-2"
+PART: Final = encode_key(f"{PARTS}/1")
+REFERENCE: Final = msgspec.msgpack.encode(cache.IN_PARTS + PARTS.encode())
 
 
 class Notes(StateMachine, name="tests.notes"):
@@ -258,7 +261,8 @@ OPERATIONS: Final[dict[str, Operations]] = {
         **_watching(set_),
     },
     "copycat.cache": {
-        cache.PUT: lambda d: [d.key(), d.value(), d.ttl()],
+        cache.PUT: lambda d: [*d.one([d.key(), d.value()], [d.key(), REFERENCE], [PART, d.value()]), d.ttl()],
+        cache.PUT_IF_PRESENT: lambda d: [d.key(), d.value(), d.ttl()],
         cache.REMOVE: _key,
         cache.CLEAR: _nothing,
         cache.TOUCH: lambda d: [d.key(), d.ttl()],

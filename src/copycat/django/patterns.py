@@ -28,11 +28,12 @@ class Pattern:
         self._expression = re.compile("".join(self._expressions), re.DOTALL)
 
     def matches(self, stored: str) -> bool:
-        """Whether a stored key matches. Of a key that was shortened, only the beginning is known."""
+        """Whether a stored key is known to match. Of a key that was shortened, only the beginning is known."""
         if self._only_key is not None:
             return stored == self._only_key
         original = original_key(stored)
-        return self._expression.fullmatch(original.text if original.is_complete else stored) is not None
+        is_decidable = original.is_complete or self._expressions[-1] == ".*"
+        return is_decidable and self._expression.fullmatch(original.text) is not None
 
     def may_match(self, stored: str) -> bool:
         """Whether a stored key matches, or was shortened and could. A cache may delete too much, but not too little."""
@@ -43,7 +44,7 @@ class Pattern:
         if ".*" in beginning:
             beginning = beginning[: beginning.index(".*")]
         elif len(beginning) == len(self._expressions):
-            return self.matches(stored)  # the pattern is shorter than the key
+            return False  # the pattern is shorter than the key
         return re.match("".join(beginning), original.text, re.DOTALL) is not None
 
 

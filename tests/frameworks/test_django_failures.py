@@ -1,0 +1,315 @@
+"""Django's cache and its lock when calls fail or are interrupted. test_django_against_redis.py has a real restart."""
+
+import asyncio
+import gc
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+
+from copycat.blocking import DistributedCache as BlockingCache
+from copycat.blocking.bridge import Bridge, Pending
+from copycat.collections import DistributedCache, DistributedMap, MapMirror
+from copycat.collections.cache import PUT
+from copycat.errors import CommandTimeoutError, ConnectError, IndeterminateError, LockLostError, SessionExpiredError
+from copycat.plugins import Location
+from copycat.util.waiting import Backoff
+
+pytest.importorskip("django")
+from copycat.django import Cache, live_copy, stale
+from copycat.django.lock import CacheLock
+from tests.frameworks.django_support import configure_django
+
+configure_django()
+
+
+def wait_until(condition: Callable[[], object]) -> None:
+    pauses = Backoff(0.005)
+    while not condition():
+        pauses.block()
+
+
+def outage() -> Any:
+    return patch.object(DistributedCache, "command", side_effect=ConnectError("connection refused"))
+
+
+@pytest.fixture(params=[False, True], ids=["plain", "live copy"])
+def cache(request: pytest.FixtureRequest, place: Location) -> Iterator[Cache]:
+    """A cache with the entries "price" and "other"."""
+    path = f"cache {request.param}"
+    cache = Cache(str(place), {"OPTIONS": {"PATH": path, "LIVE_COPY": request.param}})
+    cache.clear()
+    cache.set_many({"price": 10, "other": 1})
+    yield cache
+    wait_until(lambda: not cache._stale._is_retrying)
+
+
+@pytest.fixture
+def entries(cache: Cache, place: Location) -> BlockingCache[str, Any]:
+    """The entries of that cache, as another process sees them."""
+    return place.handle(cache._path, BlockingCache[str, Any])
+
+
+@contextmanager
+def late_removals() -> Iterator[None]:
+    """The background thread gets no turn, as just after the end of an outage."""
+    with patch.object(stale.StaleKeys, "_try_to_remove_all"):
+        yield
+
+
+def call(cache: Cache, name: str, *arguments: Any) -> Any:
+    result = getattr(cache, name)(*arguments)
+    return asyncio.run(result) if asyncio.iscoroutine(result) else result
+
+
+def test_deletions_raise_in_an_outage(cache: Cache) -> None:
+    arguments = {"delete": ["price"], "delete_many": [["price"]], "clear": []}
+    arguments |= {f"a{name}": each for name, each in arguments.items()} | {"delete_pattern": ["p*"]}
+    with outage():
+        for name, each in arguments.items():
+            with pytest.raises(ConnectError):
+                call(cache, name, *each)
+
+
+WRITES: dict[str, Callable[[Cache], object]] = {
+    "set": lambda cache: cache.set("price", 20),
+    "set with xx": lambda cache: cache.set("price", 20, xx=True),
+    "aset without a lifetime": lambda cache: call(cache, "aset", "price", 20, 0),
+    "set_many": lambda cache: cache.set_many({"price": 20}),
+    "aset_many": lambda cache: call(cache, "aset_many", {"price": 20}),
+    "touch": lambda cache: cache.touch("price", 1),
+    "atouch": lambda cache: call(cache, "atouch", "price", 0),
+}
+
+
+@pytest.mark.parametrize("write", WRITES)
+def test_the_entry_that_a_write_could_not_replace_is_not_read_and_is_removed_later(cache, entries, write) -> None:
+    with late_removals():
+        with outage():
+            WRITES[write](cache)
+        assert entries.get(":1:price") == 10
+        assert cache.get("price") is call(cache, "aget", "price") is None
+        assert cache.get_many(["price", "other"]) == call(cache, "aget_many", ["price", "other"]) == {"other": 1}
+
+    wait_until(lambda: entries.get(":1:price") is None)
+    assert entries.get(":1:other") == 1
+
+
+def test_no_call_finds_a_stale_entry(cache: Cache) -> None:
+    finds: list[Callable[[], object]] = [
+        lambda: cache.ttl("price"),
+        lambda: cache.keys("p*"),
+        lambda: cache.touch("price", None),
+        lambda: cache.persist("price"),
+        lambda: cache.set("price", 30, xx=True),
+        lambda: cache.delete("price"),
+        lambda: not cache.add("price", 30),
+        lambda: not call(cache, "aadd", "price", 30),
+        lambda: cache.incr("price", ignore_key_check=True) != 1,
+    ]
+    with late_removals():
+        for number, find in enumerate(finds):
+            cache.set("price", 10)
+            with outage():
+                cache.set("price", 20)
+            assert not find(), number
+
+
+@pytest.mark.parametrize("has_overflowed", [False, True])
+@pytest.mark.parametrize("name", ["set", "aset", "set_many"])
+def test_a_pending_removal_does_not_delete_a_later_write(cache, entries, monkeypatch, name, has_overflowed) -> None:
+    if has_overflowed:
+        monkeypatch.setattr(stale, "MEMORY_BYTES_MAX", 0)
+    with late_removals():
+        with outage():
+            cache.set_many({"price": 20, "other": 2})
+        call(cache, name, *([{"price": 30}] if name == "set_many" else ["price", 30]))
+
+    wait_until(lambda: not cache._stale._is_retrying)
+    assert cache.get_many(["price", "other"]) == {"price": 30}
+    assert entries.size() == 1
+
+
+def test_a_key_stays_stale_if_a_write_fails_while_its_removal_is_in_flight(cache: Cache) -> None:
+    remove = DistributedCache.remove
+
+    def remove_and_fail(handle: Any, key: str) -> Any:
+        cache._stale.add([key], cache._entries)
+        return remove(handle, key)
+
+    with late_removals():
+        cache._stale.add([":1:price"], cache._entries)
+        with patch.object(DistributedCache, "remove", remove_and_fail):
+            cache._call(cache._stale.remove, [":1:price"])
+        assert ":1:price" in cache._stale
+
+
+def test_too_many_stale_keys_take_no_more_memory_and_clear_the_cache(cache, entries, monkeypatch) -> None:
+    monkeypatch.setattr(stale, "MEMORY_BYTES_MAX", 1000)
+    with outage():
+        for number in range(30):
+            cache.set(number, 1)
+            assert len(cache._stale._marks) < 10
+        cache.set("price", 20)
+        assert cache.get("price") is None
+
+    wait_until(lambda: entries.size() == 0)
+
+
+def test_a_write_that_fails_before_the_location_is_open_is_made_up_for(tmp_path) -> None:
+    cache = Cache(str(tmp_path / "data"), {})
+    cache.set("price", 10)
+    cache._location.copycat.close()
+
+    with patch("copycat.plugins.open_copycat", side_effect=ConnectError("connection refused")):
+        cache.set("price", 20)
+
+    wait_until(lambda: not cache._stale._is_retrying)
+    assert cache._location.handle("django/cache", BlockingCache).size() == 0
+    cache._location.copycat.close()
+
+
+def test_the_parts_of_a_value_whose_reference_may_not_be_written_are_removed(cache: Cache, entries) -> None:
+    submit = DistributedCache.command
+
+    def command(handle: Any, operation: int, *arguments: Any, **options: Any) -> Any:
+        if operation == PUT and arguments[0].endswith(b"price"):
+            raise IndeterminateError("the session has ended")
+        return submit(handle, operation, *arguments, **options)
+
+    with patch.object(DistributedCache, "command", command):
+        cache.set("price", b"x" * (1 << 20), None)
+
+    wait_until(lambda: entries.size() == 1)
+
+
+def test_a_live_copy_that_cannot_catch_up_tracks_a_bounded_number_of_keys(place: Location, monkeypatch) -> None:
+    cache = Cache(str(place), {"OPTIONS": {"PATH": "behind", "LIVE_COPY": True}})
+    wait_until(lambda: cache._look(["a"]) is not None)
+    monkeypatch.setattr(live_copy, "NEWER_KEYS_MAX", 5)
+
+    with patch.object(MapMirror, "reached", side_effect=ConnectError("connection refused")):
+        cache.set_many(dict.fromkeys(range(50), 1))
+        assert len(cache._entries()._newer) <= 6
+        assert cache._look([":1:0"]) is None
+
+    cache.set("a", 1)
+    wait_until(lambda: cache._look([":1:0"]) == {":1:0": 1})
+
+
+# -- locks -------------------------------------------------------------------------------------------------------------
+
+
+class SoftTimeLimitExceededError(Exception):
+    """As Celery raises from a signal handler."""
+
+
+@pytest.fixture
+def lock(place: Location, request: pytest.FixtureRequest) -> Callable[..., CacheLock]:
+    cache = Cache(str(place), {})
+    cache.lock("first").locked()  # creates the map
+    name = request.node.name.replace(" ", "_")
+    return lambda **options: cache.lock(name, **options)
+
+
+@contextmanager
+def interrupted(error: type[BaseException], *, is_answered: bool) -> Iterator[None]:
+    """Raise `error` in this thread while it waits for a result, or just after the result has arrived."""
+    get = Pending.get
+    thread = threading.current_thread()
+
+    def interrupt(pending: Pending[Any], timeout: float | None = None) -> Any:
+        if threading.current_thread() is not thread:
+            return get(pending, timeout)
+        if is_answered:
+            get(pending, timeout)
+        raise error
+
+    with patch.object(Pending, "get", interrupt), pytest.raises(error):
+        yield
+
+
+@pytest.mark.parametrize("is_answered", [False, True])
+@pytest.mark.parametrize("timeout", [None, 1000])
+@pytest.mark.parametrize("error", [KeyboardInterrupt, SoftTimeLimitExceededError, asyncio.CancelledError])
+def test_an_interrupted_acquisition_leaves_the_lock_free(lock, error, timeout, is_answered) -> None:
+    mine = lock(timeout=timeout)
+    with interrupted(error, is_answered=is_answered), mine:
+        pass
+    assert not mine.locked()
+
+    with interrupted(error, is_answered=is_answered):
+        mine.acquire(token="mine")
+    assert lock().acquire(blocking_timeout=60, sleep=0.001)
+
+
+@pytest.mark.parametrize("is_answered", [False, True])
+def test_an_interrupted_acquisition_does_not_release_a_holder_with_the_same_token(lock, is_answered) -> None:
+    holder = lock()
+    assert holder.acquire(token="host")
+
+    with interrupted(KeyboardInterrupt, is_answered=is_answered):
+        lock().acquire(token="host")
+
+    assert holder.owned()
+    holder.release()
+
+
+@pytest.mark.parametrize("token", [None, "mine"])
+def test_an_acquisition_that_is_applied_after_its_deadline_is_undone(lock, token) -> None:
+    insert = DistributedMap.insert
+
+    def time_out(*arguments: Any, **options: Any) -> Any:
+        failed = asyncio.get_running_loop().create_future()
+        failed.set_exception(CommandTimeoutError("no answer", operation=insert(*arguments, **options)))
+        return failed
+
+    with patch.object(DistributedMap, "insert", time_out), pytest.raises(CommandTimeoutError):
+        lock(timeout=1000).acquire(token=token)
+
+    assert lock().acquire(blocking_timeout=60, sleep=0.001)
+
+
+def test_a_release_that_is_lost_with_its_session_is_sent_again(lock) -> None:
+    held = lock(timeout=1000)
+    assert held.acquire()
+    remove = DistributedMap.remove
+    errors = [SessionExpiredError("not applied")]
+
+    def fail_once(*arguments: Any, **options: Any) -> Any:
+        if not errors:
+            return remove(*arguments, **options)
+        failed = asyncio.get_running_loop().create_future()
+        failed.set_exception(errors.pop())
+        return failed
+
+    with patch.object(DistributedMap, "remove", fail_once), pytest.raises(SessionExpiredError):
+        held.release()
+
+    assert not held.locked()
+
+
+def test_a_with_statement_that_is_interrupted_at_its_end_releases_the_lock(lock) -> None:
+    held = lock().__enter__()
+    with patch.object(Bridge, "start", side_effect=KeyboardInterrupt), pytest.raises(KeyboardInterrupt):
+        held.__exit__(None, None, None)
+    assert not held.locked()
+
+    lock().__enter__()  # the signal arrives before the first line of `__exit__`
+    gc.collect(0)
+    assert not held.locked()
+
+
+def test_a_holder_whose_session_has_ended_learns_it_from_owned_and_release(lock, place: Location) -> None:
+    paused = lock()
+    assert paused.acquire()
+    place.copycat.close()
+
+    with lock(blocking=False) as following:
+        assert not paused.owned()
+        with pytest.raises(LockLostError, match="session"):
+            paused.release()
+        assert following.owned()
