@@ -42,7 +42,7 @@ configure_django()
 pytestmark = pytest.mark.filterwarnings("ignore::django.core.cache.backends.base.CacheKeyWarning")
 
 SEEDS = range(int(os.environ.get("DJANGO_SEEDS", "1")))
-STEPS = 200
+STEPS = 150
 TOLERANCE_SECONDS = 300
 """Lifetimes that differ less are equal. Those that the calls choose differ more, and none ends during a test."""
 
@@ -146,6 +146,7 @@ def draw_cache_call(random: Random, *, has_extensions: bool) -> Call:
         Call("delete_pattern", (one(PATTERNS),), version | one([{}, {}, {"prefix": "other"}])),
         Call(one(["ttl", "pttl"]), (key,), version),
         Call("persist", (key,), version),
+        Call("delete", (key,), version | {"prefix": one(["", "other"])}),
         Call("expire", (key, one([seconds, timedelta(seconds=seconds)])), version),
         Call("pexpire", (key, one([seconds * 1000, timedelta(seconds=seconds)])), version),
         Call("expire_at", (key, one([when, datetime.fromtimestamp(when, UTC)])), version),

@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import itertools
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -11,15 +12,25 @@ from unittest.mock import patch
 import pytest
 
 from copycat.blocking import DistributedCache as BlockingCache
+from copycat.blocking import DistributedLock
 from copycat.blocking.bridge import Bridge, Pending
 from copycat.collections import DistributedCache, DistributedMap, MapMirror
 from copycat.collections.cache import PUT
-from copycat.errors import CommandTimeoutError, ConnectError, IndeterminateError, LockLostError, SessionExpiredError
+from copycat.errors import (
+    CommandTimeoutError,
+    ConnectError,
+    IndeterminateError,
+    LockLostError,
+    NoAnswerError,
+    SessionExpiredError,
+)
 from copycat.plugins import Location
 from copycat.util.waiting import Backoff
 
 pytest.importorskip("django")
-from copycat.django import Cache, live_copy, stale
+from django.test import override_settings
+
+from copycat.django import Cache, LockedCommand, live_copy, stale
 from copycat.django.lock import CacheLock
 from tests.frameworks.django_support import configure_django
 
@@ -313,3 +324,24 @@ def test_a_holder_whose_session_has_ended_learns_it_from_owned_and_release(lock,
         with pytest.raises(LockLostError, match="session"):
             paused.release()
         assert following.owned()
+
+
+def test_a_locked_command_does_not_take_an_outage_for_another_holder(place: Location) -> None:
+    class Command(LockedCommand):
+        def handle(self, *args: Any, **options: Any) -> str:
+            return "done"
+
+    def run() -> Any:
+        return Command().execute(no_color=True, force_color=False, skip_checks=True)
+
+    lock = place.handle(f"django/commands/{__name__.rpartition('.')[2]}", DistributedLock)
+    outcomes = [NoAnswerError("no answer"), NoAnswerError("no answer"), lock.hold(timeout=0)]
+    with override_settings(COPYCAT=str(place)):
+        with patch.object(DistributedLock, "hold", side_effect=outcomes):
+            assert run() == "done"
+        with (
+            patch.object(DistributedLock, "hold", side_effect=NoAnswerError("no answer")),
+            patch("copycat.django.apps.time", monotonic=itertools.count(step=10).__next__),
+            pytest.raises(NoAnswerError),
+        ):
+            run()

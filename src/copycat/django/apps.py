@@ -2,9 +2,11 @@
 at a time."""
 
 import os
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import partial
+from math import inf
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
@@ -14,7 +16,7 @@ from django.core import checks
 from django.core.management.base import BaseCommand, OutputWrapper
 
 from copycat.blocking import DistributedLock
-from copycat.errors import ConfigurationError, LockTimeoutError
+from copycat.errors import ConfigurationError, LockTimeoutError, NoAnswerError
 from copycat.plugins import PATIENCE_SECONDS, Location
 
 SETTING: Final = "COPYCAT"
@@ -127,14 +129,28 @@ class LockedCommand(BaseCommand):
     held: Any = None
 
     def execute(self, *args: Any, **options: Any) -> Any:
-        """Run the command, unless another process does."""
+        """Run the command, unless another process does. Raises CopycatError if the cluster stays unreachable."""
         name = self.lock or type(self).__module__.rpartition(".")[2]
         lock = shared_location().handle(f"django/commands/{name}", DistributedLock)
         with ExitStack() as stack:
-            try:
-                self.held = stack.enter_context(lock.hold(timeout=self.lock_wait))
-            except LockTimeoutError:
+            self.held = self._acquire(lock, stack)
+            if self.held is None:
                 output = OutputWrapper(options["stdout"]) if options.get("stdout") else self.stdout
                 output.write(f"{name} runs elsewhere")
                 return None
             return super().execute(*args, **options)
+
+    def _acquire(self, lock: DistributedLock, stack: ExitStack) -> Any:
+        """Hold the lock until `stack` closes, and return its grant. Return None if another process has it."""
+        wait = self.lock_wait
+        deadline = None
+        while True:
+            try:
+                return stack.enter_context(lock.hold(timeout=wait))
+            except NoAnswerError:  # the lock may be free: wait through a restart, as long as other calls do
+                deadline = deadline or time.monotonic() + (lock._awaited.default_timeout or inf)
+                if time.monotonic() >= deadline:
+                    raise
+                wait = 0
+            except LockTimeoutError:
+                return None

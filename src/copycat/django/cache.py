@@ -37,6 +37,7 @@ from copycat.errors import (
     CommandTimeoutError,
     ConfigurationError,
     CopycatError,
+    IndeterminateError,
     NotYetSupportedError,
     TooLargeError,
 )
@@ -319,7 +320,7 @@ class Cache(BaseCache):
         async def refer(name: str) -> Any:
             try:
                 return await put(key, IN_PARTS + name.encode(), ttl=lifetime)
-            except TROUBLE:  # if the reference was not written, nothing else removes the parts
+            except IndeterminateError:  # if the reference was not written, nothing else removes the parts
                 self._stale.add(Parts.keys_of(name), self._entries)
                 raise
 
@@ -439,8 +440,12 @@ class Cache(BaseCache):
         is_written = lifetime != 0 and self._write(self._set_if_present, name, stored(total), lifetime)
         return _counted(key, total if is_written else None)
 
-    def delete(self, key: Any, version: int | None = None) -> bool:
-        name = self._key(key, version)
+    def delete(self, key: Any, version: int | None = None, prefix: str | None = None) -> bool:
+        """Delete an entry. As in django-redis, `prefix` takes the place of `KEY_PREFIX`."""
+        if prefix is None:
+            name = self._key(key, version)
+        else:
+            name = stored_key(self.key_func(key, prefix, self.version if version is None else version))
         return bool(self._call(self._delete, name, keys=(name,), is_plain=True))
 
     async def adelete(self, key: Any, version: int | None = None) -> bool:

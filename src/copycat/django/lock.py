@@ -11,7 +11,7 @@ from asyncio import Future
 from contextlib import suppress
 from math import inf
 from types import SimpleNamespace
-from typing import Any, Self, TypeVar
+from typing import Any, Final, Self, TypeVar
 from uuid import uuid4
 from weakref import finalize
 
@@ -22,17 +22,18 @@ from copycat.errors import (
     ClosedError,
     CommandTimeoutError,
     ConfigurationError,
-    IndeterminateError,
     LockLostError,
     LockTimeoutError,
     Outcome,
-    SessionExpiredError,
 )
-from copycat.plugins import Location, Loop, stored_key, stored_ttl
+from copycat.plugins import TROUBLE, Location, Loop, stored_key, stored_ttl
 
 T = TypeVar("T")
 
 Locks = DistributedMap[str, str]
+
+RETRY_SECONDS: Final = 0.1
+"""The pause before a release that has failed in the background is sent again."""
 
 
 class CacheLock:
@@ -146,13 +147,13 @@ class CacheLock:
             self.local.token = None
         if abandon is not None:
             abandon.detach()
-        if not released.get(self._location.seconds):
+        if not released.get():
             raise self._lost()
 
     def do_release(self, token: str | bytes) -> None:
         """Free the lock if it was acquired with this token, as `release` does. After an outage it is freed, too."""
         released = self._location.loop.start(_release, self._locks, self.name, _stored_token(token))
-        if not released.get(self._location.seconds):
+        if not released.get():
             raise self._lost()
 
     def locked(self) -> bool:
@@ -240,25 +241,29 @@ class _Claim:
         elif not self._is_token_unique:  # the present holder may have the same token, so only the result can tell
             inserted.add_done_callback(lambda _: self._undo())
             return
-        _release_unless_closed(locks, self._name, self.token)
+        _release_in_background(locks, self._name, self.token)
 
 
 def _release(locks: Locks, name: str, token: str) -> Future[bool]:
-    """Remove a lock's entry, however long the cluster is unreachable. Called on the loop."""
+    """Remove a lock's entry. After an error, the removal continues in the background. Called on the loop."""
 
-    def repeat_in_next_session(removed: Future[bool]) -> None:
-        # A lock with a timeout does not end with the session in which its release was lost.
-        if not removed.cancelled() and isinstance(removed.exception(), SessionExpiredError | IndeterminateError):
-            _release_unless_closed(locks, name, token)
+    def repeat_after_failure(removed: Future[bool]) -> None:
+        # This also covers a lost session, with which a lock that has a timeout does not end.
+        if removed.cancelled() or not isinstance(removed.exception(), TROUBLE):
+            return
+        if locks.default_timeout is None:  # a client that is overloaded refuses at once, again and again
+            asyncio.get_running_loop().call_later(RETRY_SECONDS, _release_in_background, locks, name, token)
+        else:
+            _release_in_background(locks, name, token)
 
-    removal = may_be_late(locks.remove(name, token, timeout=None))
-    removal.add_done_callback(repeat_in_next_session)
+    removal = may_be_late(locks.remove(name, token))
+    removal.add_done_callback(repeat_after_failure)
     return removal
 
 
-def _release_unless_closed(locks: Locks, name: str, token: str) -> None:
+def _release_in_background(locks: Locks, name: str, token: str) -> None:
     with suppress(ClosedError):
-        _release(locks, name, token)
+        _release(locks.with_timeout(None), name, token)
 
 
 def _stored_token(token: str | bytes) -> str:
