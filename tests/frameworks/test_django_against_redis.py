@@ -2,7 +2,7 @@
 
 A larger campaign, which prints every kind of difference:
 
-    DJANGO_SEEDS=100 python -m pytest -s -m "not long" tests/frameworks/test_django_against_redis.py
+    DJANGO_SEEDS=100 python -m pytest -s tests/frameworks/test_django_against_redis.py
 """
 
 import asyncio
@@ -233,12 +233,22 @@ class Tally:
             self.others.setdefault(kind, f"{where}: {call}: Redis {theirs!r:.100}, Copycat {ours!r:.100}")
 
     def check(self) -> None:
-        print(f"\n{self.operations} operations; documented: {dict(self.documented)}", *self.others.values(), sep="\n")
+        lines = [f"{self.operations} operations; documented: {dict(self.documented)}", *self.others.values()]
+        print("", *lines, sep="\n")  # noqa: T201  # the report of a campaign
         assert not self.others
 
 
-@pytest.mark.parametrize("name", SETTINGS)
-@pytest.mark.parametrize("backend", [RedisCache, DjangoRedisCache], ids=["django", "django-redis"])
+@pytest.mark.parametrize(
+    ("backend", "name"),
+    [
+        pytest.param(RedisCache, "plain", id="django, plain"),
+        pytest.param(RedisCache, "live copy", id="django, live copy", marks=pytest.mark.long),
+        pytest.param(RedisCache, "key function", id="django, key function", marks=pytest.mark.long),
+        pytest.param(DjangoRedisCache, "plain", id="django-redis, plain", marks=pytest.mark.long),
+        pytest.param(DjangoRedisCache, "live copy", id="django-redis, live copy"),
+        pytest.param(DjangoRedisCache, "key function", id="django-redis, key function", marks=pytest.mark.long),
+    ],
+)
 def test_cache_calls_have_the_results_and_effects_that_they_have_on_redis(place, redis_server, runner, backend, name):
     has_extensions = backend is DjangoRedisCache
     shared = {key: value for key, value in SETTINGS[name].items() if key != "OPTIONS"}
@@ -352,9 +362,9 @@ def test_entering_a_lock_that_is_held_raises_as_on_redis(place, redis_server):
 ENGINES = "django.contrib.sessions.backends.cache", "copycat.django"
 
 
-def session_settings(redis_url: str, location: str) -> Any:
+def session_settings(redis_url: str, location: str, socket_timeout: float = 60) -> Any:
     caches = {"default": {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": redis_url}}
-    return override_settings(CACHES=caches, COPYCAT=location)
+    return override_settings(CACHES=caches, COPYCAT=location, COPYCAT_SOCKET_TIMEOUT=socket_timeout)
 
 
 def draw_session_call(random: Random) -> Call:
@@ -453,7 +463,7 @@ def call_in_an_outage(name: str) -> Call:
 @pytest.mark.long
 def test_across_a_restart_each_call_raises_as_on_redis_or_leaves_no_old_value(tmp_path, redis_server, runner):
     pauses = Backoff(0.02)
-    with Server(tmp_path) as server, session_settings(redis_server.url(), server.url):
+    with Server(tmp_path) as server, session_settings(redis_server.url(), server.url, 3):
         redis = DjangoRedisCache(redis_server.url(1), {"TIMEOUT": None})
         cache, copied, other = (
             Cache(server.url, {"TIMEOUT": None, "OPTIONS": {"SOCKET_TIMEOUT": 3, **options}})
