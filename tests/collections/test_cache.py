@@ -65,10 +65,10 @@ async def test_the_parts_of_a_large_value_are_removed_with_their_reference(repli
     elif end == "remove":
         await values.remove("large")
     else:
-        assert await (values.put if end == "put" else values._replace)("large", b"small")
+        assert await (values.put if end == "put" else values.replace)("large", b"small")
 
     assert set(await values.keys()) - {"large"} == {"other"}
-    assert not await values._replace("missing", b"x")
+    assert not await values.replace("missing", b"x")
 
 
 async def test_what_was_written_or_touched_longest_ago_makes_room(pages: DistributedCache[str, int]) -> None:

@@ -6,7 +6,6 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import partial
-from math import inf
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
@@ -21,6 +20,8 @@ from copycat.plugins import PATIENCE_SECONDS, Location
 
 SETTING: Final = "COPYCAT"
 BACKEND: Final = "copycat.django.Cache"
+RESTART_SECONDS: Final = 30.0
+"""The time that a `LockedCommand` waits for a cluster which does not answer: the default timeout of calls."""
 
 
 class CopycatConfig(AppConfig):
@@ -147,8 +148,8 @@ class LockedCommand(BaseCommand):
         while True:
             try:
                 return stack.enter_context(lock.hold(timeout=wait))
-            except NoAnswerError:  # the lock may be free: wait through a restart, as long as other calls do
-                deadline = deadline or time.monotonic() + (lock._awaited.default_timeout or inf)
+            except NoAnswerError:  # the lock may be free: wait through a restart
+                deadline = deadline or time.monotonic() + RESTART_SECONDS
                 if time.monotonic() >= deadline:
                     raise
                 wait = 0

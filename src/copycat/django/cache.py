@@ -26,7 +26,6 @@ from typing import Any, Final, TypeVar
 
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache, get_key_func
 
-from copycat.collections.cache import IN_PARTS
 from copycat.django.apps import cache_location
 from copycat.django.live_copy import Entries, LiveCopy, Stored
 from copycat.django.lock import CacheLock
@@ -61,6 +60,8 @@ NONE: Final[Any] = None
 """A miss, where the type of a hit is another."""
 WHOLE_BYTES: Final = (1 << 20) - (8 << 10)
 """The largest value that is one entry: a command has room for its key, too."""
+IN_PARTS: Final = pickle.dumps(None, 5) + b"!"
+"""The beginning of a reference to parts, by which the state machine recognises it. Release 0.8 reads None."""
 BATCH_BYTES: Final = 2 << 20
 """The values that `set_many` has in flight, so that no command waits long for the others."""
 READ_ATTEMPTS: Final = 5
@@ -86,7 +87,7 @@ class Cache(BaseCache):
         self._path: str = options.get("PATH", PATH)
         self._limit: int | None = options.get("LIMIT")
         self._has_copy = bool(options.get("LIVE_COPY"))
-        self._stale = StaleKeys.of(self._location, self._path)
+        self._stale = StaleKeys.of(self._location, options.get("OPEN") or {}, self._path)
         reverse = params.get("REVERSE_KEY_FUNCTION")
         self._reverse_key: Callable[[str], Any] | None = reverse and get_key_func(reverse)
 
@@ -225,8 +226,8 @@ class Cache(BaseCache):
             return await self._delete(entries, key)
         try:
             if self._is_large(value):
-                return await self._split(entries, entries._replace, key, value, lifetime)
-            return await entries._replace(key, value, ttl=lifetime)
+                return await self._split(entries, entries.replace, key, value, lifetime)
+            return await entries.replace(key, value, ttl=lifetime)
         except NotYetSupportedError:  # another process may delete the entry between these two calls
             return await entries.touch(key) and await self._set(entries, key, value, lifetime)
 

@@ -103,8 +103,8 @@ class LiveCopy:
     async def insert(self, key: str, *arguments: Any, **options: Any) -> Any:
         return await self._write(key, self._entries.insert(key, *arguments, **options))
 
-    async def _replace(self, key: str, *arguments: Any, **options: Any) -> Any:
-        return await self._write(key, self._entries._replace(key, *arguments, **options))
+    async def replace(self, key: str, *arguments: Any, **options: Any) -> Any:
+        return await self._write(key, self._entries.replace(key, *arguments, **options))
 
     async def add(self, key: str, *arguments: Any) -> Any:
         return await self._write(key, self._entries.add(key, *arguments))

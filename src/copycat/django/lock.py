@@ -17,7 +17,6 @@ from weakref import finalize
 
 from copycat import PersistenceMode
 from copycat.collections import DistributedMap
-from copycat.coordination.claims import may_be_late
 from copycat.errors import (
     ClosedError,
     CommandTimeoutError,
@@ -111,21 +110,21 @@ class CacheLock:
 
     def _acquire(self, pause: float, seconds: float | None, token: str | None, *, is_scoped: bool) -> bool:
         deadline = inf if seconds is None else time.monotonic() + seconds
-        claim = _Claim(self._location.loop, self.name, token, self.timeout)
+        acquisition = _Acquisition(self._location.loop, self.name, token, self.timeout)
         try:
             while True:
                 began = time.monotonic()
-                if claim.insert(self._locks):
+                if acquisition.insert(self._locks):
                     break
                 if not self._wait_until_free(pause, deadline):
                     return False
-            self.local.token = claim.token
+            self.local.token = acquisition.token
             self.local.until = began + (self.timeout or inf)
             if is_scoped:  # a signal may arrive before the first line of `__exit__` has run
-                self.local.abandon = finalize(self, claim.abandon)
+                self.local.abandon = finalize(self, acquisition.abandon)
                 self.local.abandon.atexit = False
         except BaseException:
-            claim.abandon()
+            acquisition.abandon()
             raise
         return True
 
@@ -200,7 +199,7 @@ class CacheLock:
         )
 
 
-class _Claim:
+class _Acquisition:
     """The attempts of one `acquire`. If the caller is interrupted, `abandon` undoes the last attempt."""
 
     def __init__(self, loop: Loop, name: str, token: str | None, timeout: float | None) -> None:
@@ -256,7 +255,7 @@ def _release(locks: Locks, name: str, token: str) -> Future[bool]:
         else:
             _release_in_background(locks, name, token)
 
-    removal = may_be_late(locks.remove(name, token))
+    removal = locks.remove(name, token)
     removal.add_done_callback(repeat_after_failure)
     return removal
 

@@ -13,7 +13,7 @@ import logging
 import os
 import threading
 from asyncio import gather
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from itertools import islice
 from typing import Any, Final
 
@@ -37,9 +37,10 @@ class StaleKeys:
     def __init__(self, location: Location, path: str) -> None:
         self._location = location
         self._path = path
-        self._reset()
+        self.reset()
 
-    def _reset(self) -> None:
+    def reset(self) -> None:
+        """Forget all keys, and the thread that removes their entries."""
         self._lock = threading.Lock()
         # A removal compares these marks to notice that another write has failed while it was in flight.
         self._marks: dict[str, object] = {}
@@ -48,9 +49,9 @@ class StaleKeys:
         self._is_retrying = False
 
     @staticmethod
-    def of(location: Location, path: str) -> "StaleKeys":
+    def of(location: Location, options: Mapping[str, Any], path: str) -> "StaleKeys":
         """Return the instance that all threads share. Unlike `Location.once`, this needs no open location."""
-        key = location._key, path
+        key = str(location), repr(sorted(options.items())), path  # the options may name a namespace
         return _instances.get(key) or _instances.setdefault(key, StaleKeys(location, path))
 
     def __contains__(self, key: str) -> bool:
@@ -158,13 +159,13 @@ def _size_of(key: str) -> int:
     return OVERHEAD_BYTES + len(key) * (1 if key.isascii() else 4)
 
 
-_instances: Final[dict[tuple[object, str], StaleKeys]] = {}
+_instances: Final[dict[tuple[str, str, str], StaleKeys]] = {}
 
 
 def _reset_after_fork() -> None:
     """The parent removes its own stale entries, and one of its threads may have held a lock."""
     for instance in _instances.values():
-        instance._reset()
+        instance.reset()
 
 
 os.register_at_fork(after_in_child=_reset_after_fork)
