@@ -15,6 +15,7 @@ from copycat.errors import (
     ClosedError,
     ConfigurationError,
     DecodeError,
+    NotYetSupportedError,
     SerializationError,
     UnknownResourceError,
 )
@@ -69,6 +70,19 @@ async def test_the_parts_of_a_large_value_are_removed_with_their_reference(repli
 
     assert set(await values.keys()) - {"large"} == {"other"}
     assert not await values.replace("missing", b"x")
+
+
+async def test_parts_stay_while_a_member_runs_version_4() -> None:
+    replicas = Replicas(DistributedCache, levels={"copycat.cache": 4})
+    values = await (await connect(replicas)).create("values", DistributedCache[str, bytes])
+    await values.put(f"{PARTS}/0", b"x")
+    await values.put("large", REFERENCE)
+
+    with pytest.raises(NotYetSupportedError):
+        await values.replace("large", b"small")
+    await values.remove("large")
+
+    assert await values.keys() == [f"{PARTS}/0"]
 
 
 async def test_what_was_written_or_touched_longest_ago_makes_room(pages: DistributedCache[str, int]) -> None:

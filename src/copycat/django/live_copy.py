@@ -141,6 +141,7 @@ class LiveCopy:
 
     async def _catch_up(self) -> None:
         """Wait until the copy has what was written. If it cannot, the next write tries again."""
+        written: Counter[str] = Counter()
         try:
             while written := self._written:
                 self._written = Counter()
