@@ -2,6 +2,7 @@
 at a time."""
 
 import os
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import partial
@@ -14,11 +15,13 @@ from django.core import checks
 from django.core.management.base import BaseCommand, OutputWrapper
 
 from copycat.blocking import DistributedLock
-from copycat.errors import ConfigurationError, LockTimeoutError
+from copycat.errors import ConfigurationError, LockTimeoutError, NoAnswerError
 from copycat.plugins import PATIENCE_SECONDS, Location
 
 SETTING: Final = "COPYCAT"
 BACKEND: Final = "copycat.django.Cache"
+RESTART_SECONDS: Final = 30.0
+"""The time that a `LockedCommand` waits for a cluster which does not answer: the default timeout of calls."""
 
 
 class CopycatConfig(AppConfig):
@@ -127,14 +130,28 @@ class LockedCommand(BaseCommand):
     held: Any = None
 
     def execute(self, *args: Any, **options: Any) -> Any:
-        """Run the command, unless another process does."""
+        """Run the command, unless another process does. Raises CopycatError if the cluster stays unreachable."""
         name = self.lock or type(self).__module__.rpartition(".")[2]
         lock = shared_location().handle(f"django/commands/{name}", DistributedLock)
         with ExitStack() as stack:
-            try:
-                self.held = stack.enter_context(lock.hold(timeout=self.lock_wait))
-            except LockTimeoutError:
+            self.held = self._acquire(lock, stack)
+            if self.held is None:
                 output = OutputWrapper(options["stdout"]) if options.get("stdout") else self.stdout
                 output.write(f"{name} runs elsewhere")
                 return None
             return super().execute(*args, **options)
+
+    def _acquire(self, lock: DistributedLock, stack: ExitStack) -> Any:
+        """Hold the lock until `stack` closes, and return its grant. Return None if another process has it."""
+        wait = self.lock_wait
+        deadline = None
+        while True:
+            try:
+                return stack.enter_context(lock.hold(timeout=wait))
+            except NoAnswerError:  # the lock may be free: wait through a restart
+                deadline = deadline or time.monotonic() + RESTART_SECONDS
+                if time.monotonic() >= deadline:
+                    raise
+                wait = 0
+            except LockTimeoutError:
+                return None
