@@ -79,11 +79,11 @@ class Celery:
     most: to how many processes it may grow. limited: whether a task has a rate limit. waiting: tasks for later.
     """
 
-    app: Any = None
+    app: Any = SimpleNamespace(amqp=SimpleNamespace(queues=SimpleNamespace(_consume_from=None)))
 
     def __init__(self, processes: int, *, most: int | None = None, limited: bool = False, waiting: int = 0) -> None:
         self.pool = SimpleNamespace(num_processes=processes)
-        self.controller = SimpleNamespace(max_concurrency=most)
+        self.controller = type("Controller", (), {"max_concurrency": most})()
         self.task_buckets = {"free": None, "limited": object() if limited else None}
         self.initial_prefetch_count = 4 * processes
         self.qos = SimpleNamespace(value=self.initial_prefetch_count + waiting)
@@ -174,7 +174,7 @@ def test_who_waits_for_a_task_that_is_set_aside_learns_that_it_failed(
 
 
 def test_a_worker_holds_as_many_as_its_limit_of_all_queues_and_the_first_queue_comes_first(connect: Connect) -> None:
-    urgent, usual, connection = kombu.Queue("urgent"), kombu.Queue("usual"), connect()
+    urgent, usual, connection = kombu.Queue("urgent"), kombu.Queue("usual"), connect(queue_order_strategy="priority")
     for number in range(3):
         send(connection, usual, f"usual {number}")
         send(connection, urgent, f"urgent {number}")
@@ -186,6 +186,58 @@ def test_a_worker_holds_as_many_as_its_limit_of_all_queues_and_the_first_queue_c
         worker.got[-1].ack()
 
     assert worker.wait(6) == [f"{queue} {number}" for queue in ("urgent", "usual") for number in range(3)]
+
+
+@pytest.mark.parametrize("limit", [1, 4])
+@pytest.mark.parametrize(
+    ("strategy", "worker_options", "order"),
+    [
+        (None, {}, "bacbac"),
+        (None, {"exclude_queues": ["d"]}, "bacbac"),
+        (None, {"queues": ["b", "a", "c"]}, "bbaacc"),
+        ("round_robin", {"queues": ["b", "a", "c"]}, "bacbac"),
+        ("priority", {}, "bbaacc"),
+        ("sorted", {}, "aabbcc"),
+    ],
+)
+def test_queues_take_turns_unless_the_worker_or_the_settings_give_an_order(
+    connect: Connect, strategy: str | None, worker_options: dict[str, Any], order: str, limit: int
+) -> None:
+    connection = connect(queue_order_strategy=strategy)
+    queues = [kombu.Queue(f"turn {letter}") for letter in "bac"]
+    for queue in queues * 2:
+        send(connection, queue, queue.name[-1])
+    owner = Celery(4)
+    celery.signals.celeryd_init.send(sender="one", instance=owner.controller, options=worker_options)
+    worker = Worker(connection, *queues, limit=limit, on_decode_error=owner.on_decode_error)
+
+    for number in range(6):
+        worker.wait(number + 1)
+        worker.got[number].ack()
+
+    assert sorted(worker.wait(6)[:limit]) == sorted(order[:limit])  # concurrent requests end in any order
+    assert limit > 1 or "".join(worker.wait(6)) == order
+
+
+def test_a_worker_whose_start_was_not_announced_keeps_the_order_of_its_selected_queues(url: str) -> None:
+    owner = Celery(1)
+    pool = Pool(kombu.Consumer(None, [], on_decode_error=owner.on_decode_error)._receive_callback)
+    with celery.Celery("shop", broker=url, set_as_current=False) as owner.app:
+        assert pool.queue_order_strategy == "round_robin"
+        owner.app.select_queues(["urgent", "celery"])
+        assert pool.queue_order_strategy == "priority"
+
+
+def test_a_consumer_goes_on_when_it_gets_a_limit(connect: Connect) -> None:
+    queue, connection = kombu.Queue("limited later"), connect()
+    for number in range(2):
+        send(connection, queue, number)
+    worker = Worker(connection, queue)
+    worker.wait(1)
+
+    worker.consumer.qos(prefetch_count=2)
+
+    assert worker.wait(2) == [0, 1]
 
 
 def test_a_worker_acknowledges_a_task_before_it_gets_the_next(connect: Connect) -> None:
@@ -202,7 +254,7 @@ def test_a_worker_acknowledges_a_task_before_it_gets_the_next(connect: Connect) 
         happened.append(f"done {message.payload}")
         hub.call_soon(acknowledge)
 
-    kombu.Consumer(connection, [queue], on_message=do).consume()
+    kombu.Consumer(connection, [queue], on_message=do, prefetch_count=3).consume()
     while connection.transport._arrived._items.qsize() < 3:
         pass
     connection.register_with_event_loop(hub)
@@ -326,6 +378,19 @@ def test_a_message_lives_as_long_as_it_or_its_queue_says(connect: Connect) -> No
         clock.got[0].ack()
         clock.consumer.cancel()
         assert connection.default_channel.basic_get(queue.name) is None
+
+
+@pytest.mark.parametrize(("queue_ttl", "expiration"), [(0, None), (None, 0), (None, -1)])
+def test_a_message_without_a_lifetime_is_accepted_and_expires(
+    connect: Connect, queue_ttl: int | None, expiration: int | None
+) -> None:
+    connection = connect()
+    send(connection, kombu.Queue("brief", message_ttl=queue_ttl), "gone", expiration=expiration)
+
+    pauses = Backoff(0.01)
+    while connection.default_channel.queue_declare("brief", passive=True).message_count:
+        pauses.block()
+    assert connection.default_channel.basic_get("brief") is None
 
 
 def test_a_task_for_later_lives_from_when_it_is_due(connect: Connect) -> None:
@@ -457,6 +522,63 @@ def test_a_queue_that_another_worker_deletes_can_be_used_again(connect: Connect)
     assert Worker(connect(), queue).wait(1) == ["new"]
 
 
+def test_a_sender_that_does_not_wait_creates_a_queue_again_that_another_process_deleted(
+    connect: Connect, place: Location
+) -> None:
+    queue, sender = kombu.Queue("recreated"), connect(confirm_publish=False)
+    send(sender, queue, "gone")
+    place.copycat.delete("celery/queue/recreated")
+
+    send(sender, queue, "new")
+
+    pauses = Backoff(0.01)
+    while (message := sender.default_channel.basic_get("recreated", no_ack=True)) is None:
+        pauses.block()
+    assert message.payload == "new"
+
+
+def test_a_binding_that_failed_is_made_at_the_next_attempt(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
+    connection = connect()
+    queue = kombu.Queue("rebound", kombu.Exchange("rebound"), "key")(connection)
+
+    def fail(*arguments: Any) -> None:
+        raise NoLeaderError("an election")
+
+    with monkeypatch.context() as patch, pytest.raises(NoLeaderError):  # noqa: PT012
+        patch.setattr("copycat.celery.routing.Exchanges.bind", fail)
+        queue.declare()
+    queue.declare()
+
+    connection.Producer().publish("routed", exchange="rebound", routing_key="key")
+    assert queue.purge() == 1
+
+
+def test_a_reply_that_is_requeued_can_be_got_again(connect: Connect) -> None:
+    """The result backend `rpc://` does that with the state of a task."""
+    queue = kombu.Queue(kombu.uuid(), durable=False, auto_delete=True)(connect())
+    queue.declare()
+    connect().Producer().publish("state", routing_key=queue.name)
+    pauses = Backoff(0.01)
+    while (message := queue.get()) is None:
+        pauses.block()
+
+    message.requeue()
+
+    assert queue.get(no_ack=True).payload == "state"
+    assert queue.get() is None
+    queue.delete()
+
+
+def test_a_long_queue_name_leaves_room_for_the_namespace(connect: Connect) -> None:
+    connection = connect(open={"namespace": "shop"})
+    queues = [kombu.Queue("long" * 200 + end) for end in "ab"]
+    send(connection, queues[0], LARGE)
+
+    assert [queue(connection).purge() for queue in reversed(queues)] == [0, 1]
+    connection.release()
+    connect(open={"namespace": "shop"}).transport.place.copycat.close()
+
+
 def test_what_is_wrong_ends_in_a_sentence_and_only_an_outage_is_tried_again(tmp_path: Any) -> None:
     with pytest.raises(ConfigurationError, match="broker_url: 'copycat://data/' names no port"):
         kombu.Connection("copycat://data/").connect()
@@ -507,6 +629,34 @@ def test_a_large_body_goes_with_its_message(
     while parts(place, end):
         pauses.block()
     send(connection, kombu.Queue(end), LARGE)  # and the queue takes more
+
+
+@pytest.mark.parametrize("end", ["purge", "delete"])
+def test_a_connection_that_declared_nothing_removes_all_priorities_and_their_large_bodies(
+    connect: Connect, place: Location, end: str
+) -> None:
+    name = f"all levels, {end}"
+    later = {"eta": (datetime.now(UTC) + timedelta(days=1)).isoformat()}
+    for priority, headers in ((0, {}), (2, later), (3, {})):
+        send(connect(), kombu.Queue(name, max_priority=3), LARGE, priority=priority, headers=headers)
+
+    getattr(kombu.Queue(name)(connect()), end)()
+
+    paths = [path for path in place.copycat.paths("celery/") if path.endswith(name)]
+    kinds = [DistributedMap if path.startswith("celery/parts/") else DistributedQueue for path in paths]
+    sizes = [place.copycat.get(path, kind).size() for path, kind in zip(paths, kinds, strict=True)]
+    assert sizes == ([0] * 7 if end == "purge" else [])
+
+
+def test_a_purge_keeps_the_parts_of_a_message_that_is_being_sent(connect: Connect, place: Location) -> None:
+    queue, connection = kombu.Queue("half sent"), connect()
+    send(connection, queue, LARGE)
+    first_of_two = f"parts-{'0' * 32}-b-2/0"
+    place.copycat.get("celery/parts/queue/half sent", DistributedMap).put(first_of_two, b"part")
+
+    assert queue(connection).purge() == 1
+
+    assert parts(place, "half sent") == 1
 
 
 def test_a_large_message_that_was_set_aside_outlasts_a_purge_and_can_be_revived(

@@ -3,7 +3,7 @@
     import copycat.celery
     app = Celery("shop", broker="copycat:///srv/shop/data", backend="copycat:///srv/shop/data")
 
-Importing this makes `copycat://` known to Celery.
+Importing this makes `copycat://` known to Celery. The `celery` command imports it through an entry point.
 """
 
 import copycat  # noqa: F401  # first: see there what happens if a file of this folder is run
@@ -15,7 +15,7 @@ from typing import Any
 import celery
 from celery.app import utils
 from celery.app.backends import BACKEND_ALIASES
-from celery.signals import celeryd_init
+from celery.signals import celeryd_init, worker_init
 from kombu.transport import TRANSPORT_ALIASES
 from kombu.utils.url import maybe_sanitize_url
 
@@ -42,6 +42,7 @@ if not hasattr(utils, "sanitize_url"):  # before Celery 5.7
 
 
 @celeryd_init.connect
+@worker_init.connect  # with `broker_transport` alone, this module is imported after the first signal
 def _mingle(**options: object) -> None:
     """Have a new worker learn from the others which tasks were revoked. Celery asks only where it knows the broker."""
     from celery.worker.consumer.mingle import Mingle  # which only workers need

@@ -6,22 +6,25 @@ at the moment when this process dies.
 What a worker has done and not acknowledged yet would be done again after its death. So a message is handed over to it
 only when there is room in its pool, and one that is done has its place there until that is stored.
 
-A large body is in the `Parts` of its queue, and the item is a pair: their name, and the rest of the message. A worker
-of an earlier release cannot read a pair, and leaves it to others.
+A worker of an earlier release cannot read the item of a large message, and leaves it to others.
 """
 
 import enum
 import logging
-from asyncio import Future, Lock, Task, current_task, get_running_loop, to_thread
+from asyncio import Future, Lock, Task, current_task, get_running_loop, to_thread, wait
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import Any, Final
+from typing import Any, Final, cast
+from weakref import WeakKeyDictionary
 
 from celery.app.task import Context
+from celery.signals import celeryd_init
 
-from copycat.coordination import DistributedQueue, HeldItem
+from copycat.celery.messages import Message
+from copycat.celery.queues import Item, Queue
+from copycat.coordination import HeldItem
 from copycat.errors import (
     ClosedError,
     CopycatError,
@@ -36,13 +39,10 @@ from copycat.util.waiting import Backoff
 
 _log = logging.getLogger(__name__)
 
-Message = dict[str, Any]
-Item = Message | tuple[str, Message]
-Queue = DistributedQueue[Item]  # whose calls are awaited on the loop of the Copycat
 ClearUp = Callable[[], Awaitable[None]]
 
 UNLIMITED: Final = 64
-"""Messages that a consumer holds at once which has no limit."""
+"""Messages that a worker without a prefetch limit holds at once."""
 PARTING_SECONDS: Final = 5.0
 """So long closing waits until the cluster knows what was done; else that would be done again."""
 ASIDE_SECONDS: Final = 3.0
@@ -87,10 +87,14 @@ class Consumer:
         self._fail = fail
         self._attempts = attempts
         self._room = room
-        self._limit = UNLIMITED
-        self._queues: dict[str, Sequence[Queue]] = {}  # by name; the first that has a message comes first
+        self._limit = 0
+        self._is_requested = False  # whether to take messages; without a limit: whether to take one more
+        self._queues: dict[str, Sequence[Queue]] = {}  # the priority levels of each, by name
+        self._order: Any = None  # a cycle of `kombu.utils.scheduling`, of the names
         self._waiting: set[Task[Any] | None] = set()  # tasks that wait for a message
-        self._held: dict[str, Future[Settled]] = {}  # by delivery tag
+        self._held: dict[str, tuple[Future[Settled], Task[Any]]] = {}  # by delivery tag, with the task that holds it
+        self._undelivered: dict[str, str] = {}  # the queues of held messages that the application has not seen, by tag
+        self._returning: set[Task[Any]] = set()  # tasks that put their message back
         self._next: dict[Task[Any] | None, tuple[str, Message]] = {}  # held and not handed over yet, and its queue
         self._begun: set[Task[Any] | None] = set()  # handed over, and not known to the cluster to be done
         self._pauses = Backoff(1.0)  # after the servers have refused
@@ -103,15 +107,32 @@ class Consumer:
         self._tasks = TaskOwner("messages")  # one for each message that is waited for, held or settled
 
     def set_limit(self, limit: int) -> None:
-        """Hold so many messages at once; 0: as many as is sensible."""
-        self._limit = limit or UNLIMITED
+        """Hold up to `limit` messages. With 0 there is no limit, and each `request` takes one message."""
+        self._limit = limit
         self._fill()
         self._hand_over()  # the room changes with the limit
 
-    def consume(self, name: str, queues: Sequence[Queue]) -> None:
-        """Take messages of these, too, which are the queue of this name: the most urgent are in the first."""
+    def consume(self, name: str, queues: Sequence[Queue], order: Any) -> None:
+        """Add a queue. The consumer takes no messages until the next `request`.
+
+        Args:
+            name: The name of the queue.
+            queues: Its priority levels, the most urgent first.
+            order: A cycle of `kombu.utils.scheduling`, which decides from which queue to take next.
+        """
         self._queues[name] = queues
+        self._order = order
+        self._is_requested = False
         self._begin_again()
+
+    def request(self) -> None:
+        """Take messages up to the limit, or one message if there is no limit."""
+        self._is_requested = True
+        self._fill()
+
+    def claim(self, tag: str) -> bool:
+        """Mark a message as delivered. Return False if it was returned or lost before. Any thread may call this."""
+        return self._undelivered.pop(tag, None) is not None
 
     def watch(self, tell: Callable[[str, Message, int], object]) -> None:
         """Have `tell` called, on a thread, with what was set aside: its path, the message, and its attempts. Of all
@@ -136,20 +157,33 @@ class Consumer:
                     _log.info("what was set aside is looked for again: %s", error)
 
     def cancel(self, name: str) -> None:
-        """Take no more messages of a queue. What was handed over stays held."""
+        """Take no more messages of a queue. What was delivered stays held."""
         if self._queues.pop(name, None) is not None:
             self._begin_again()
-        for task, (queue, message) in list(self._next.items()):
-            if queue == name:
-                del self._next[task]
-                self.settle(message["properties"]["delivery_tag"], Settled.RETURNED)
+        self._next = {task: lined_up for task, lined_up in self._next.items() if lined_up[0] != name}
+        for tag, queue in self._undelivered.copy().items():
+            if queue == name and self.claim(tag):
+                self.settle(tag, Settled.RETURNED)
 
     def settle(self, tag: str, settled: Settled) -> None:
         """A message was dealt with. Nothing happens if it is held no longer."""
-        held = self._held.pop(tag, None)
-        if held is not None and not held.done():
-            held.set_result(settled)
+        outcome, task = self._held.pop(tag, (None, None))
+        if outcome is not None and task is not None and not outcome.done():
+            outcome.set_result(settled)
+            if settled is not Settled.DONE:
+                self._returning.add(task)
+                task.add_done_callback(self._returning.discard)
             self._fill()  # in the same turn, so that both are sent together
+
+    def requeue_delivered(self) -> None:
+        """Return all messages that were delivered and are not settled."""
+        for tag in [tag for tag in self._held if tag not in self._undelivered]:
+            self.settle(tag, Settled.REFUSED)
+
+    async def wait_for_returns(self, seconds: float) -> None:
+        """Wait until the returned messages are back in their queues, for at most `seconds`."""
+        if self._returning:
+            await wait(self._returning, timeout=seconds)
 
     async def get(self, queue: Queue) -> Message | None:
         """A message that is there now, which is held then; or None."""
@@ -158,7 +192,7 @@ class Consumer:
         async def hold() -> None:
             try:
                 async with queue.take(attempts=self._attempts, timeout=0) as job:
-                    done = await self._hold(queue, job, arrived.set_result)
+                    done = await self._hold(queue, job, None, arrived.set_result)
                 if done is not None:
                     await done()
             except LockTimeoutError:
@@ -191,14 +225,23 @@ class Consumer:
             if task is not None:
                 task.cancel()
         self._waiting.clear()
+        if self._order is not None:
+            self._order.update(list(self._queues))
         self._fill()
 
     def _fill(self) -> None:
-        while self._queues and len(self._waiting) + len(self._held) < self._limit:
-            self._waiting.add(self._tasks.start(self._take(dict(self._queues))))
+        while self._queues and self._is_requested and self._has_capacity():
+            names = self._order.consume(len(self._queues))
+            self._order.rotate(names[0])  # so that concurrent requests begin with different queues
+            self._waiting.add(self._tasks.start(self._take({name: self._queues[name] for name in names})))
+
+    def _has_capacity(self) -> bool:
+        if self._limit:
+            return len(self._waiting) + len(self._held) < self._limit
+        return not self._waiting and not self._undelivered
 
     async def _take(self, queues: dict[str, Sequence[Queue]]) -> None:
-        """Wait for a message of these queues, and hold it."""
+        """Wait for a message, and hold it. It comes from the first of these queues that has one."""
         found = {queue.path: (name, queue) for name, levels in queues.items() for queue in levels}
         job: HeldItem[Item] | None = None
         done: ClearUp | None = None
@@ -206,7 +249,8 @@ class Consumer:
             async with await next_scope([queue for _, queue in found.values()], self._scope) as job:
                 self._waiting.discard(current_task())
                 name, queue = found[job.path]
-                ending = await self._hold(queue, job, partial(self._line_up, name))
+                self._order.rotate(name)
+                ending = await self._hold(queue, job, name, partial(self._line_up, name))
             done = ending  # unless it was lost
         except (LostError, SessionExpiredError) as error:
             _log.warning("a message of %s goes to another worker: %s", ", ".join(queues), error)
@@ -232,6 +276,8 @@ class Consumer:
 
     def _line_up(self, name: str, message: Message) -> None:
         """Hand over a message as soon as there is room."""
+        if not self._limit:
+            self._is_requested = False
         self._next[current_task()] = name, message
         self._hand_over()
 
@@ -244,23 +290,34 @@ class Consumer:
     def _scope(self, queue: Queue, timeout: float | None) -> Any:
         return queue.take(attempts=self._attempts, timeout=timeout)
 
-    async def _hold(self, queue: Queue, job: HeldItem[Item], arrive: Callable[[Message], object]) -> ClearUp | None:
-        """Hold a message until it is settled, or lost. Returns what is left to do when its scope has ended."""
+    async def _hold(
+        self, queue: Queue, job: HeldItem[Item], name: str | None, arrive: Callable[[Message], object]
+    ) -> ClearUp | None:
+        """Hold a message until it is settled, or lost. Returns what is left to do when its scope has ended.
+
+        `name` is that of the consumed queue, or None if `arrive` delivers the message at once.
+        """
         item, tag, session_id = job.item, f"{job.path}/{job.token}", queue.session.session_id
-        held = self._held[tag] = get_running_loop().create_future()
+        held: Future[Settled] = get_running_loop().create_future()
+        self._held[tag] = held, cast("Task[Any]", current_task())
+        if name is not None:
+            self._undelivered[tag] = name
+            if name not in self._queues:  # it was cancelled just now
+                self.settle(tag, Settled.RETURNED)
         try:
             async with self._in_order:
                 message = await self._whole(job.path, item)
             if isinstance(item, tuple) and message["body"] is None:
                 await to_thread(self._lose, message)
-                return None
+                return partial(self._clear_up, queue, item[0], session_id)
             message["properties"]["delivery_tag"] = tag
             message["properties"]["delivery_info"]["redelivered"] = job.attempt > 1
-            if not held.done():  # as it is when this was closed meanwhile
+            if not held.done():  # as it is when this was cancelled or closed meanwhile
                 arrive(message)
             settled = await held
         finally:
             self._held.pop(tag, None)
+            self._undelivered.pop(tag, None)
         if settled is not Settled.DONE:
             await queue.put_back(job, counts=settled is Settled.REFUSED)
             return None
@@ -291,6 +348,16 @@ class Consumer:
                 await parts.remove(name)
 
 
+_has_queues_option: Final[WeakKeyDictionary[Any, bool]] = WeakKeyDictionary()
+"""Whether each worker was started with `--queues`."""
+
+
+@celeryd_init.connect
+def _note_queues_option(instance: Any = None, options: Any = None, **others: object) -> None:
+    if instance is not None:
+        _has_queues_option[instance] = bool(options.get("queues"))
+
+
 class Pool:
     """The pool of the worker that gets its messages by this callback of kombu's. Other programs have none.
 
@@ -307,6 +374,16 @@ class Pool:
     def is_of_worker(self) -> bool:
         """Whether it is one of Celery's."""
         return self._worker is not None
+
+    @property
+    def queue_order_strategy(self) -> str:
+        """The default order of queues: that of `--queues` if the worker has this option, and otherwise in turn."""
+        worker = self._worker
+        is_ordered = False if worker is None else _has_queues_option.get(worker.controller)
+        if is_ordered is None:
+            # The signal was not sent, or not heard. In older Celery releases, `--exclude-queues` sets this attribute too.
+            is_ordered = worker.app.amqp.queues._consume_from is not None
+        return "priority" if is_ordered else "round_robin"
 
     def fail(self, message: Any, why: Exception) -> None:
         """The task of this message has failed, for those who wait for it."""

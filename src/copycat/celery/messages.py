@@ -1,0 +1,107 @@
+"""The stored form of kombu's messages, and the headers and properties that the broker interprets."""
+
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Any, Final
+
+from kombu.transport import virtual
+from kombu.utils import json
+
+from copycat.errors import SerializationError
+from copycat.io.serializer import Serializer
+from copycat.plugins import plain_value, stored_ttl
+from copycat.util.clock import CENTURY_SECONDS
+
+Message = dict[str, Any]
+
+JSON_FIELDS: Final = "json_fields"
+"""The key of the headers and properties that are stored in kombu's JSON. Workers of 0.9 and earlier ignore it."""
+DELAY_SECONDS_MAX: Final = CENTURY_SECONDS / 2
+"""The longest delay. It leaves room for a time to live, which must be longer."""
+TTL_SECONDS_MIN: Final = 0.002
+
+_SCALARS: Final = frozenset({int, float, bool, bytes, type(None)})
+
+
+def to_stored(message: Message, serializer: Serializer) -> Message:
+    """Return a copy of a message that the serializer accepts.
+
+    Raises:
+        TypeError: Neither the serializer nor kombu's JSON accepts a header. The Redis transport raises the same.
+    """
+    stored = dict(message)
+    as_json: dict[str, dict[Any, Any]] = {}
+    for section in ("headers", "properties"):
+        fields = message.get(section) or {}
+        if _is_plain(fields):
+            stored[section] = dict(fields)
+            continue
+        stored[section] = {}
+        for name, value in plain_value(fields, serializer.is_registered).items():
+            try:
+                serializer.encode_value({name: value})
+            except SerializationError:
+                as_json.setdefault(section, {})[name] = value
+            else:
+                stored[section][name] = value
+    if as_json:
+        stored[JSON_FIELDS] = json.dumps(as_json)
+    for key in ("body", "content-type", "content-encoding"):
+        stored[key] = plain_value(message.get(key))
+    return stored
+
+
+def _is_plain(value: Any) -> bool:
+    """Return True only for values that need no conversion. This is the fast path of `to_stored`."""
+    kind = type(value)
+    if kind is str:
+        return bool(value.isascii())
+    if kind is dict:
+        return all(map(_is_plain, value)) and all(map(_is_plain, value.values()))
+    if kind is list:
+        return all(map(_is_plain, value))
+    return kind in _SCALARS
+
+
+class ReceivedMessage(virtual.Message):
+    """A message as an application receives it, made from the result of `to_stored`."""
+
+    def __init__(self, payload: Message, channel: Any = None, **options: Any) -> None:
+        if JSON_FIELDS in payload:
+            payload = dict(payload)
+            for section, fields in json.loads(payload.pop(JSON_FIELDS)).items():
+                payload[section] = {**payload[section], **fields}
+        super().__init__(payload, channel, **options)
+
+
+def delay_of(message: Message) -> float:
+    """Return the seconds until a task is due. A header `eta` that Celery did not write is no delay."""
+    if eta := message["headers"].get("eta"):
+        with suppress(TypeError, ValueError):
+            due = datetime.fromisoformat(eta)
+            seconds = ((due if due.tzinfo else due.replace(tzinfo=UTC)) - datetime.now(UTC)).total_seconds()
+            return min(max(0.0, seconds), DELAY_SECONDS_MAX)
+    return 0.0
+
+
+def ttl_of(message: Message, queue_ttl: float | None, delay: float) -> float | None:
+    """Return the seconds for which a queue keeps a message, or None for no limit.
+
+    Args:
+        message: The message, which may have an `expiration`.
+        queue_ttl: The `message_ttl` of its queue.
+        delay: The delay of the message. Its lifetime begins when that is over.
+    """
+    limits = [] if queue_ttl is None else [queue_ttl]
+    # A task with `expires` stays, so that a worker revokes it and its callers learn of that.
+    if (expiration := message["properties"].get("expiration")) and not message["headers"].get("expires"):
+        limits.append(float(expiration) / 1000)
+    return stored_ttl(delay + max(min(limits), TTL_SECONDS_MIN)) if limits else None
+
+
+def priority_of(message: Message) -> int:
+    """Return the priority of a message, or 0 if it has no valid one."""
+    try:
+        return max(0, int(message["properties"].get("priority")))
+    except (TypeError, ValueError):
+        return 0

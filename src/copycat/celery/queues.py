@@ -1,0 +1,215 @@
+"""The resources that store the messages of Celery's queues.
+
+A queue is one `DistributedQueue` for each priority level. A body that is too large for one command is stored in the
+`Parts` of that level, and the item is a pair: the name of the parts, and the rest of the message.
+"""
+
+from asyncio import gather
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, NamedTuple, TypeVar
+
+from copycat.celery.messages import Message, priority_of, ttl_of
+from copycat.collections import DistributedMap
+from copycat.coordination import DistributedQueue
+from copycat.coordination.queue_machine import PAGE_ITEMS_MAX
+from copycat.errors import NotYetSupportedError, TooLargeError, UnknownResourceError
+from copycat.plugins import Location, Loop, Parts, stored_key
+from copycat.resource.operations import PATH_BYTES_MAX
+
+Item = Message | tuple[str, Message]
+Queue = DistributedQueue[Item]  # whose calls are awaited on the loop of the Copycat
+PartMap = DistributedMap[str, bytes]
+T = TypeVar("T")
+
+PARTS: Final = "celery/parts"
+
+LEVELS_MAX: Final = 4
+"""The most priority levels of a queue. A worker asks each level for messages."""
+UNCONFIRMED_SECONDS: Final = 30.0
+"""The timeout for storing a message whose sender does not wait."""
+UNCONFIRMED_BYTES_MAX: Final = 128 << 10
+"""The sender of a longer body always waits: it may need parts, or be too large."""
+DEDUPLICATION_SECONDS: Final = 60.0
+"""For this long after a message is done, its queue ignores a copy that kombu sends because it got no response."""
+
+
+class Declaration(NamedTuple):
+    """The arguments with which a connection has declared a queue."""
+
+    max_priority: int = 0
+    message_ttl: float | None = None
+
+    @property
+    def levels(self) -> int:
+        """The number of priority levels."""
+        return min(self.max_priority + 1, LEVELS_MAX)
+
+
+def parts_path(path: str) -> str:
+    """Return the path of the map with the large values of the resource at `path`."""
+    return PARTS + path.removeprefix("celery")
+
+
+class Queues:
+    """The stored queues, as one connection uses them. Any thread may call the methods that are not coroutines.
+
+    Args:
+        place: Returns the location, with the timeouts that apply to this process now.
+        declared: The queues that the connection has declared. Others may have declared them with more levels.
+    """
+
+    def __init__(self, place: Callable[[], Location], declared: dict[str, Declaration]) -> None:
+        self._place = place
+        self._declared = declared
+        self._loop: Loop = place().loop
+        self._path_bytes_max = PATH_BYTES_MAX - len(self._loop.copycat._namespace.encode())
+
+    # -- paths ---------------------------------------------------------------------------------------------------------
+
+    def _path(self, queue: str, level: int) -> str:
+        path = f"celery/priority/{level}/{queue}" if level else f"celery/queue/{queue}"
+        return stored_key(path, self._path_bytes_max)
+
+    def _parts_path(self, path: str) -> str:
+        return stored_key(parts_path(path), self._path_bytes_max)
+
+    def paths(self, queue: str, *, at_least: int = 0) -> list[str]:
+        """Return the paths of the levels of a queue that exist, the most urgent first.
+
+        Args:
+            queue: The name of the queue.
+            at_least: The number of levels, from the lowest, to include even if they do not exist.
+        """
+        paths = [self._path(queue, level) for level in range(LEVELS_MAX)]
+        timeout = self._place().seconds or ...
+
+        async def exist() -> list[bool]:
+            return await gather(*(self._loop.copycat.exists(path, timeout=timeout) for path in paths[at_least:]))
+
+        found = [True] * at_least + self._loop.wait(exist)
+        return [path for path, exists in zip(paths, found, strict=True) if exists][::-1]
+
+    def paths_to_consume(self, queue: str) -> list[str]:
+        """Return the paths of the levels that exist or that this connection has declared, the most urgent first."""
+        return self.paths(queue, at_least=self._declared.get(queue, Declaration()).levels)
+
+    def call(self, path: str, function: Callable[[Any], T], resource: Any = Queue) -> T:
+        """Call `function` with the handle of the resource at `path`, which is created if it does not exist."""
+        place = self._place()
+        try:
+            return function(place.handle(path, resource))
+        except UnknownResourceError:  # another process has deleted it
+            place.forget(path, resource)
+            return function(place.handle(path, resource))
+
+    # -- sending -------------------------------------------------------------------------------------------------------
+
+    def put(self, queue: str, message: Message, *, delay: float, confirm: bool) -> None:
+        """Store a message. As in RabbitMQ, a higher priority is more urgent.
+
+        Args:
+            queue: The name of the queue.
+            message: A result of `to_stored`.
+            delay: The seconds before which no worker gets it.
+            confirm: Whether to wait until it is on disk.
+
+        Raises:
+            TooLargeError: The body or the headers are too large.
+        """
+        declared = self._declared.get(queue) or Declaration()
+        priority = min(priority_of(message), declared.max_priority)
+        path = self._path(queue, priority * declared.levels // (declared.max_priority + 1))
+        options = {"delay": delay, "ttl": ttl_of(message, declared.message_ttl, delay)}
+        if not confirm and len(message["body"] or "") <= UNCONFIRMED_BYTES_MAX:
+            self._loop.start(self._put_unconfirmed, self._place().handle(path, Queue), message, options)
+            return
+        once = {"id": message["properties"]["delivery_tag"], "keep_id": DEDUPLICATION_SECONDS}
+        try:
+            self._store(path, message, **options, **once)
+        except NotYetSupportedError:
+            self._store(path, message, **options)
+
+    def _put_unconfirmed(self, queue: Queue, message: Message, options: dict[str, Any]) -> Awaitable[None]:
+        """Send a message at once, on the loop, so that no later message overtakes it."""
+        sent = queue.put(message, timeout=UNCONFIRMED_SECONDS, **options)
+
+        async def confirm() -> None:
+            try:
+                await sent
+            except UnknownResourceError:  # another process has deleted the queue
+                self._place().forget(queue.path, Queue)
+                created = await self._loop.copycat.create(queue.path, Queue)
+                await created.put(message, timeout=UNCONFIRMED_SECONDS, **options)
+
+        return confirm()
+
+    def _store(self, path: str, message: Message, **options: Any) -> None:
+        """Put a message into a queue: as it is, or with its body in parts."""
+        with suppress(TooLargeError):
+            self.call(path, lambda queue: self._loop.call(queue.put, message, **options))
+            return
+        rest = {**message, "body": None}
+
+        def split(queue: Queue, entries: PartMap) -> None:
+            def refer(name: str) -> Any:
+                item: Item = name, rest
+                return queue.put(item, **options)
+
+            self._loop.wait(Parts(self._loop, entries).write, message["body"] or b"", refer, ttl=options["ttl"])
+
+        self.call(path, lambda queue: self.call(self._parts_path(path), partial(split, queue), PartMap))
+
+    # -- whole queues --------------------------------------------------------------------------------------------------
+
+    def size(self, queue: str) -> int:
+        """Count the messages that wait, and create the levels that this connection has declared."""
+        paths = self.paths(queue, at_least=self._declared[queue].levels if queue in self._declared else 0)
+        return sum(self.call(path, lambda found: self._loop.call(found.size)) for path in paths)
+
+    def purge(self, queue: str) -> int:
+        """Remove the messages that wait, including delayed ones, and return their number."""
+        return sum(self.call(path, partial(self._loop.wait, self._clear)) for path in self.paths(queue))
+
+    async def _clear(self, queue: Queue) -> int:
+        """Remove the messages that wait in one level, and the bodies to which no message refers any more."""
+        entries = await self._part_map(queue.path)
+        if entries is None:
+            return await queue.clear()
+        # A body that is incomplete before the purge belongs to a message that is still being sent.
+        counts = Counter([Parts.name_of(key) async for key in entries.keys(None)])
+        names = {name for name, count in counts.items() if name and count == len(Parts.keys_of(name))}
+        removed = await queue.clear()
+        remaining: list[Any] = []
+        with suppress(NotYetSupportedError):
+            # An item may move from one list to the other between two queries.
+            for items in (queue.waiting, queue.taken, queue.waiting):
+                remaining += await items(PAGE_ITEMS_MAX)
+        remaining += [dead async for dead in queue.dead()]
+        for name in names - {each.item[0] for each in remaining if isinstance(each.item, tuple)}:
+            await Parts(self._loop, entries).remove(name)
+        return removed
+
+    def delete(self, queue: str) -> None:
+        """Delete all levels of a queue, with their large bodies."""
+        place = self._place()
+        for path in self.paths(queue):
+            # The parts go first, so that a second attempt after an error finds this level again.
+            for each, resource in ((self._parts_path(path), PartMap), (path, Queue)):
+                place.copycat.delete(each, timeout=place.seconds or ...)
+                place.forget(each, resource)
+
+    # -- large bodies --------------------------------------------------------------------------------------------------
+
+    async def _part_map(self, path: str) -> PartMap | None:
+        try:
+            return await self._loop.copycat.get(self._parts_path(path), PartMap)
+        except UnknownResourceError:
+            return None
+
+    async def parts(self, path: str) -> Parts | None:
+        """Return the large bodies of the level at `path`, or None if it never had one."""
+        entries = await self._part_map(path)
+        return None if entries is None else Parts(self._loop, entries)
