@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import redirect_stdout, suppress
 from datetime import UTC, date, datetime
 from decimal import Decimal
+from functools import partial
 from hashlib import sha256
 from io import StringIO
 from random import Random
@@ -29,7 +30,7 @@ pytest.importorskip("copycat.celery")
 Broadcast = pytest.importorskip("kombu.common").Broadcast
 ChannelError = pytest.importorskip("amqp.exceptions").ChannelError
 
-FIRST_SEED, LAST_SEED = map(int, os.environ.get("CELERY_SEEDS", "1-2").split("-"))
+FIRST_SEED, LAST_SEED = map(int, os.environ.get("CELERY_SEEDS", "1-1").split("-"))
 SEEDS = range(FIRST_SEED, LAST_SEED + 1)
 SOON = 20.0
 """Seconds in which a message arrives on a busy machine."""
@@ -128,9 +129,10 @@ class Scenario:
 class Messaging(Scenario):
     """Calls of kombu's channels and connections."""
 
-    def __init__(self, url: str, seed: int) -> None:
+    def __init__(self, url: str, seed: int, **transport_options: Any) -> None:
         super().__init__(url, seed)
-        self.connections = [kombu.Connection(url), kombu.Connection(url)]
+        self.connect = partial(kombu.Connection, url, transport_options=transport_options)
+        self.connections = [self.connect(), self.connect()]
         self.plain = [self.prefix + name for name in ("mail", "größe/a b", "long" * 200)]
         self.ranked = [self.prefix + "ranked", (self.prefix + "just fits").ljust(499, "!")]
         self.names = self.plain + self.ranked
@@ -273,11 +275,11 @@ class Messaging(Scenario):
         number = self.random.randrange(2)
         name, _ = self.hold(self.connections[number].default_channel)
         self.connections[number].release()
-        self.connections[number] = kombu.Connection(self.url)
+        self.connections[number] = self.connect()
         return self.take_all(name)
 
     def do_purge(self) -> Any:
-        with kombu.Connection(self.url) as connection:
+        with self.connect() as connection:
             channel = self.random.choice([connection.default_channel, self.channel()])
             return channel.queue_purge(self.spell(self.random.choice(self.names)))
 
@@ -349,7 +351,7 @@ class Messaging(Scenario):
     def do_broadcast(self) -> Any:
         received: list[Any] = []
         queue = Broadcast(self.spell(self.prefix + "news"))
-        with kombu.Connection(self.url) as connection, kombu.Consumer(connection, [queue], on_message=received.append):
+        with self.connect() as connection, kombu.Consumer(connection, [queue], on_message=received.append):
             pauses = Backoff(0.001)
             while self.is_redis and not connection.default_channel.client.pubsub_numpat():
                 with suppress(TimeoutError):

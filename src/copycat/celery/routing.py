@@ -13,7 +13,7 @@ from time import monotonic
 from typing import Any, Final
 from uuid import uuid4
 
-from copycat import PersistenceMode, collections, coordination
+from copycat import PersistenceMode, coordination
 from copycat.blocking import DistributedMap, DistributedTopic
 from copycat.celery.messages import Message
 from copycat.errors import CopycatError
@@ -34,6 +34,7 @@ BindingMap = DistributedMap[Binding, bool]
 """Whether the queue of each binding is a box."""
 TypeMap = DistributedMap[str, str]
 """The types of the exchanges that are not direct."""
+AwaitedTopic = coordination.DistributedTopic[Message]
 
 
 class _ProcessState:
@@ -74,7 +75,8 @@ class Exchanges:
 
     def _catch_up(self, mirror: Any) -> None:
         # The mirror's own timeout is that of the connection which happened to create it.
-        mirror.reached(timeout=self._place.handle(BINDINGS, collections.DistributedMap[Binding, bool]).default_timeout)
+        place = self._place
+        mirror.reached(timeout=place.seconds or place.handle(ANSWERS, AwaitedTopic).default_timeout)
 
     def set_type(self, exchange: str, type: str | None) -> None:
         """All processes send to this exchange by its type. None removes the type."""
@@ -134,7 +136,7 @@ class Exchanges:
     def open_box(self, queue: str) -> None:
         """Hear what is sent to a queue of this process, from now on."""
         if queue not in self.boxes:
-            answers = self._place.handle(ANSWERS, coordination.DistributedTopic[Message])
+            answers = self._place.handle(ANSWERS, AwaitedTopic)
             box = self.boxes[queue] = Box()
             try:
                 key = stored_key(queue)
