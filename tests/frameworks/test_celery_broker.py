@@ -579,6 +579,20 @@ def test_a_long_queue_name_leaves_room_for_the_namespace(connect: Connect) -> No
     connect(open={"namespace": "shop"}).transport.place.copycat.close()
 
 
+def test_the_command_celery_copycat_counts_the_tasks_in_each_queue(url: str) -> None:
+    runner = pytest.importorskip("click.testing").CliRunner()
+    command = pytest.importorskip("copycat.celery.command").copycat
+    group = pytest.importorskip("click").Group(commands=[command])
+    with celery.Celery("shop", broker=url, set_as_current=False) as app:
+        app.conf.task_queues = [kombu.Queue("counted"), kombu.Queue("never used")]
+        app.conf.task_default_queue = "counted"
+        app.send_task("order")
+
+        result = runner.invoke(group, ["copycat"], obj=SimpleNamespace(app=app, echo=print), catch_exceptions=False)
+
+    assert result.output.split() == ["1", "counted", "0", "never", "used"]
+
+
 def test_what_is_wrong_ends_in_a_sentence_and_only_an_outage_is_tried_again(tmp_path: Any) -> None:
     with pytest.raises(ConfigurationError, match="broker_url: 'copycat://data/' names no port"):
         kombu.Connection("copycat://data/").connect()

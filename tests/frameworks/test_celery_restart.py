@@ -2,6 +2,7 @@
 
 import json
 import os
+import signal
 import socket
 import subprocess
 import sys
@@ -77,7 +78,7 @@ class Server:
 
     def start(self) -> None:
         arguments = ["server", "--id", "a", "--members", f"a=127.0.0.1:{self.port}", "--data", str(self.directory)]
-        self.process = Popen([sys.executable, "-m", "copycat", *arguments], stderr=subprocess.DEVNULL)
+        self.process = Popen([sys.executable, "-m", "copycat", *arguments], stdout=subprocess.DEVNULL)
         wait_until(self._listens)
 
     def _listens(self) -> bool:
@@ -126,7 +127,7 @@ def running_worker(folder: Path, settings: dict[str, Any], name: str, *arguments
     try:
         yield
     finally:
-        os.killpg(worker.pid, 9)
+        os.killpg(worker.pid, signal.SIGKILL)
         worker.wait()
 
 
