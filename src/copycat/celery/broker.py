@@ -133,7 +133,7 @@ class CopycatChannel(virtual.Channel):
     confirm_publish = True
     delay_eta = True
     attempts = ATTEMPTS
-    queue_order_strategy = None
+    queue_order_strategy: str | None = None
 
     def __init__(self, connection: "CopycatTransport", **options: Any) -> None:
         super().__init__(connection, **options)

@@ -381,7 +381,7 @@ class Pool:
         worker = self._worker
         is_ordered = False if worker is None else _has_queues_option.get(worker.controller)
         if is_ordered is None:
-            # The signal was not sent, or not heard. In older Celery releases, `--exclude-queues` sets this attribute too.
+            # The signal was missed. In older Celery releases, `--exclude-queues` sets this attribute too.
             is_ordered = worker.app.amqp.queues._consume_from is not None
         return "priority" if is_ordered else "round_robin"
 

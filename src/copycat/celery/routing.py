@@ -38,7 +38,7 @@ AwaitedTopic = coordination.DistributedTopic[Message]
 
 
 class _ProcessState:
-    """What all connections of a process share: live copies of the bindings and exchange types, and the boxes."""
+    """The state that all connections of a process share: mirrors of the bindings and exchange types, and boxes."""
 
     def __init__(self, place: Location) -> None:
         self.bindings = place.handle(BINDINGS, BindingMap).mirror().__enter__()
