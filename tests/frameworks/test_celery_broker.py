@@ -333,6 +333,16 @@ def test_a_queue_with_priorities_gives_the_most_urgent_first(connect: Connect) -
     channel.queue_delete("ranked")
 
 
+def test_a_declaration_without_arguments_keeps_the_priorities_of_a_queue(connect: Connect) -> None:
+    queue, connection = kombu.Queue("redeclared", max_priority=3), connect()
+    send(connection, queue, "usual")
+    kombu.Queue("redeclared")(connection).declare()
+
+    send(connection, queue, "urgent", priority=3)
+
+    assert connection.default_channel.basic_get("redeclared", no_ack=True).payload == "urgent"
+
+
 def test_a_consumer_that_ends_takes_no_more_and_keeps_what_it_has(connect: Connect) -> None:
     queue, connection = kombu.Queue("ending"), connect()
     send(connection, queue, "first")

@@ -172,9 +172,11 @@ class CopycatChannel(virtual.Channel):
                 self._transport.transient.add(queue)
             arguments = options.get("arguments") or {}
             ttl_ms = arguments.get("x-message-ttl")
+            # A declaration without arguments keeps the earlier ones, because kombu's senders declare a queue only once.
+            earlier = self._transport.declared.get(queue, Declaration())
             self._transport.declared[queue] = Declaration(
-                max_priority=max(0, int(arguments.get("x-max-priority") or 0)),
-                message_ttl=None if ttl_ms is None else int(ttl_ms) / 1000,
+                max_priority=max(0, int(arguments.get("x-max-priority") or earlier.max_priority)),
+                message_ttl=earlier.message_ttl if ttl_ms is None else int(ttl_ms) / 1000,
             )
 
     def _size(self, queue: str) -> int:
