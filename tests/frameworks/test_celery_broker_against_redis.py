@@ -73,7 +73,7 @@ PUBLISH_OPTIONS = [
 
 def spellings(text: str) -> list[str]:
     """Return the forms in which applications pass one name."""
-    mixed: Any = enum.Enum("Mixed", {"NAME": text}, type=str)
+    mixed: Any = enum.Enum(f"Mixed {text}", {"NAME": text}, type=str)  # kombu tells queues apart by `format(name)`
     modern: Any = enum.StrEnum("Modern", {"NAME": text})
     return [text, text, text, Text(text), mixed.NAME, modern.NAME]
 
