@@ -417,7 +417,9 @@ class TaskProgress:
                 self._listeners.callback(loop.tell, listener.close)
 
             async def register_all() -> None:
-                calls = [register(method, task_id) for task_id in keys for method in (results.on_add, results.on_update)]
+                calls = [
+                    register(method, task_id) for task_id in keys for method in (results.on_add, results.on_update)
+                ]
                 for outcome in await gather(*calls, return_exceptions=True):
                     if outcome is not None:
                         raise outcome
@@ -543,4 +545,14 @@ async def _replace(loop: Loop, command: Callable[[], Future[Any]]) -> None:
 async def _remove_parts_of(loop: Loop, previous: Awaitable[Any]) -> None:
     old = await previous
     if isinstance(old, list):
-        await Parts(loop, await loop.copycat.get(parts_path(RESULTS), PartMap)).remove(old[0])
+        await _remove_parts(loop, old[0])
+
+
+async def _remove_parts(loop: Loop, name: str) -> None:
+    """Remove a large value. After an outage this continues in the background, because the command has succeeded."""
+    try:
+        entries = await loop.copycat.get(parts_path(RESULTS), PartMap)
+    except TROUBLE:
+        loop.start(_remove_parts, loop, name)
+    else:
+        await Parts(loop, entries).remove(name)

@@ -1,0 +1,225 @@
+"""Celery's result backend during outages, with concurrent writers, and with the data of the previous release."""
+
+import pickle
+import signal
+import socket
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from importlib.metadata import entry_points
+from threading import Event
+
+import pytest
+
+from copycat.blocking import DistributedMap
+from copycat.errors import CommandTimeoutError, SerializationError, UnavailableError
+from copycat.plugins import Location
+from copycat.util.waiting import Backoff
+from tests.forked import Popen
+
+celery = pytest.importorskip("celery")
+results = pytest.importorskip("copycat.celery.results")
+
+from celery.app.task import Context  # noqa: E402
+from celery.exceptions import TimeoutError  # noqa: E402
+
+SOON = 30.0
+LARGE = "x" * 1_100_000
+PARTS_OF_LARGE = 9
+
+
+class Server:
+    """A Copycat server on a free port of loopback."""
+
+    def __init__(self, directory):
+        with socket.socket() as free:
+            free.bind(("127.0.0.1", 0))
+            self.address = f"127.0.0.1:{free.getsockname()[1]}"
+        self.url = f"copycat://{self.address}"
+        self.directory = directory / "server"
+
+    def __enter__(self):
+        self.start()
+        return self
+
+    def __exit__(self, *error):
+        self.kill()
+
+    def start(self):
+        command = [sys.executable, "-m", "copycat", "server", "--id", "a", "--members", f"a={self.address}"]
+        quiet = subprocess.DEVNULL
+        self.process = Popen([*command, "--data", str(self.directory)], stdout=quiet, stderr=quiet)
+
+    def kill(self):
+        self.process.kill()
+        self.process.wait()
+
+
+def application(url, transport_options=None, **settings):
+    app = celery.Celery("shop", broker="memory://", backend=url, set_as_current=False)
+    app.conf.update(result_backend_transport_options=transport_options or {}, **settings)
+    return app
+
+
+def wait_until(condition):
+    pauses = Backoff(0.01)
+    while not condition():
+        pauses.block()
+
+
+def count_parts(place):
+    return place.handle("celery/parts/results", DistributedMap).size()
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    with Server(tmp_path_factory.mktemp("results")) as server:
+        yield server
+        Location(server.url, setting="TEST").copycat.close()
+
+
+def test_celery_finds_the_backend_and_the_scheduler_by_their_entry_points():
+    assert entry_points(group="celery.result_backends")["copycat"].load() is results.Backend
+    assert entry_points(group="celery.beat_schedulers")["copycat"].load().__name__ == "Scheduler"
+
+
+def test_an_unpickled_result_keeps_the_options_of_its_backend(url):
+    options = {"open": {"namespace": "shop"}}
+    app = application(url, options)
+    app.backend.mark_as_done("pickled", 7)
+
+    assert pickle.loads(pickle.dumps(app.AsyncResult("pickled"))).result == 7
+    Location(url, options["open"], setting="TEST").copycat.close()
+
+
+def test_results_are_stored_under_the_keys_of_earlier_releases(place, url):
+    for task_id in ("plain", "größe", "x" * 4078):
+        stored = '{"status": "SUCCESS", "result": 1}'
+        place.handle("celery/results", DistributedMap).put(f"celery-task-meta-{task_id}", stored)
+
+        assert application(url).AsyncResult(task_id).get(timeout=SOON) == 1
+
+
+def test_a_list_is_refused_as_a_value(url):
+    with pytest.raises(SerializationError, match="cannot store a list"):
+        application(url).backend.set("key", ["parts"])
+
+
+def test_concurrent_writers_of_large_results_leave_no_parts_behind(place, url):
+    app = application(url)
+
+    def write(number):
+        for value in (LARGE, number, LARGE):
+            app.backend.store_result("contested", value, "PROGRESS")
+        if number == 0:
+            app.backend.forget("contested")
+
+    with ThreadPoolExecutor(3) as threads:
+        list(threads.map(write, range(3)))
+
+    assert count_parts(place) == (PARTS_OF_LARGE if app.backend.get_result("contested") == LARGE else 0)
+    app.backend.forget("contested")
+    assert count_parts(place) == 0
+
+
+def test_a_result_in_the_header_of_a_chord_is_kept_for_the_chord(url):
+    backend = application(url, result_expires=0.01, result_chord_expires=600).backend
+    backend.mark_as_done("in a chord", 1, request=Context(id="in a chord", chord={"task": "body"}))
+    backend.mark_as_done("alone", 1)
+
+    wait_until(lambda: backend.get_state("alone") == "PENDING")
+    assert backend.get_state("in a chord") == "SUCCESS"
+
+
+def test_a_group_that_is_ready_is_joined_without_reading_again(url, monkeypatch):
+    """Celery gives the join of a chord three seconds, which a restart would exceed."""
+    app = application(url)
+    app.backend.mark_as_done("member", 1)
+    group = app.GroupResult("group", [app.AsyncResult("member")])
+    assert group.ready()
+    monkeypatch.setattr(app.backend, "mget", None)
+
+    assert group.join_native(timeout=0) == [1]
+
+
+def waits(app):
+    """Return results of each kind for which a caller can wait."""
+    return [
+        app.AsyncResult("last"),
+        app.AsyncResult("last", parent=app.AsyncResult("first")),
+        app.GroupResult("group", [app.AsyncResult("first"), app.AsyncResult("last")]),
+    ]
+
+
+@pytest.mark.process
+def test_a_wait_ends_with_its_timeout_or_continues_after_the_restart(server):
+    app = application(server.url, {"socket_timeout": 0.05})
+    app.backend.mark_as_done("first", 1)
+    server.kill()
+
+    with ThreadPoolExecutor(6) as threads:
+        try:
+            waiting = [threads.submit(each.get, timeout=timeout) for timeout in (None, 100) for each in waits(app)]
+            for each in waits(app):
+                with pytest.raises(TimeoutError, match=server.address):
+                    each.get(timeout=0.1)
+            with pytest.raises(UnavailableError):  # as `socket_timeout` asks
+                app.backend.get_state("first")
+        finally:
+            server.start()
+            app.backend.mark_as_done("last", 2)
+
+        assert [each.result() for each in waiting] == [2, 2, [1, 2]] * 2
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("is_worker", [False, True])
+def test_a_read_waits_for_the_server_in_a_worker_or_without_a_socket_timeout(server, monkeypatch, is_worker):
+    monkeypatch.setattr(results, "PATIENCE_SECONDS", 0.01)
+    monkeypatch.setattr(results, "is_worker_or_beat", lambda: is_worker)
+    app = application(server.url, {"socket_timeout": 0.01} if is_worker else {})
+    app.backend.mark_as_done("read", 1)
+    server.kill()
+
+    with ThreadPoolExecutor(1) as threads:
+        state = threads.submit(app.backend.get_state, "read")
+        Event().wait(0.1)  # the length of the outage
+        server.start()
+
+        assert state.result() == "SUCCESS"
+
+
+def test_an_outage_is_timed_from_its_start_and_not_from_the_start_of_the_wait(url, monkeypatch):
+    app, now, reads = application(url), [0.0], []
+    get = results._whole
+
+    def whole(*arguments):
+        reads.append(arguments)
+        if len(reads) == 1:
+            now[0] += 3600
+        elif len(reads) == 2:
+            raise UnavailableError("restarting")
+        elif len(reads) == 3:
+            app.backend.mark_as_done("slow", 1)
+        return get(*arguments)
+
+    monkeypatch.setattr(results, "monotonic", lambda: now[0])
+    monkeypatch.setattr(results, "_whole", whole)
+
+    assert app.AsyncResult("slow").get() == 1
+
+
+@pytest.mark.process
+def test_a_removal_that_timed_out_removes_the_parts_when_it_takes_effect(server):
+    place = Location(server.url, setting="TEST")
+    app = application(server.url, {"socket_timeout": 0.2})
+    app.backend.mark_as_done("large", LARGE)
+    assert app.ResultSet([app.AsyncResult("large")]).get(timeout=SOON) == [LARGE]  # creates the handle for `forget`
+    server.process.send_signal(signal.SIGSTOP)
+    try:
+        with pytest.raises(CommandTimeoutError):
+            app.backend.forget("large")
+    finally:
+        server.process.send_signal(signal.SIGCONT)
+
+    wait_until(lambda: count_parts(place) == 0)
