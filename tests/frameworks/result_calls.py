@@ -102,7 +102,7 @@ def disconnect(backend):
 
 
 def plain(value):
-    """Return comparable data for a value. Times of completion differ between two runs, so only their presence counts."""
+    """Return comparable data for a value. Of a time of completion, only the presence is compared."""
     match value:
         case BaseException():
             return type(value).__name__, repr(value.args)

@@ -2,9 +2,6 @@
 
 import pickle
 import signal
-import socket
-import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from importlib.metadata import entry_points
 from threading import Event
@@ -15,7 +12,7 @@ from copycat.blocking import DistributedMap
 from copycat.errors import CommandTimeoutError, SerializationError, UnavailableError
 from copycat.plugins import Location
 from copycat.util.waiting import Backoff
-from tests.forked import Popen
+from tests.frameworks.copycat_server import running_server
 
 celery = pytest.importorskip("celery")
 results = pytest.importorskip("copycat.celery.results")
@@ -26,33 +23,6 @@ from celery.exceptions import TimeoutError  # noqa: E402
 SOON = 30.0
 LARGE = "x" * 1_100_000
 PARTS_OF_LARGE = 9
-
-
-class Server:
-    """A Copycat server on a free port of loopback."""
-
-    def __init__(self, directory):
-        with socket.socket() as free:
-            free.bind(("127.0.0.1", 0))
-            self.address = f"127.0.0.1:{free.getsockname()[1]}"
-        self.url = f"copycat://{self.address}"
-        self.directory = directory / "server"
-
-    def __enter__(self):
-        self.start()
-        return self
-
-    def __exit__(self, *error):
-        self.kill()
-
-    def start(self):
-        command = [sys.executable, "-m", "copycat", "server", "--id", "a", "--members", f"a={self.address}"]
-        quiet = subprocess.DEVNULL
-        self.process = Popen([*command, "--data", str(self.directory)], stdout=quiet, stderr=quiet)
-
-    def kill(self):
-        self.process.kill()
-        self.process.wait()
 
 
 def application(url, transport_options=None, **settings):
@@ -73,7 +43,7 @@ def count_parts(place):
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):
-    with Server(tmp_path_factory.mktemp("results")) as server:
+    with running_server(tmp_path_factory.mktemp("results")) as server:
         yield server
         Location(server.url, setting="TEST").copycat.close()
 
@@ -155,13 +125,13 @@ def waits(app):
 def test_a_wait_ends_with_its_timeout_or_continues_after_the_restart(server):
     app = application(server.url, {"socket_timeout": 0.05})
     app.backend.mark_as_done("first", 1)
-    server.kill()
+    server.stop()
 
     with ThreadPoolExecutor(6) as threads:
         try:
             waiting = [threads.submit(each.get, timeout=timeout) for timeout in (None, 100) for each in waits(app)]
             for each in waits(app):
-                with pytest.raises(TimeoutError, match=server.address):
+                with pytest.raises(TimeoutError, match=str(server.port)):
                     each.get(timeout=0.1)
             with pytest.raises(UnavailableError):  # as `socket_timeout` asks
                 app.backend.get_state("first")
@@ -179,7 +149,7 @@ def test_a_read_waits_for_the_server_in_a_worker_or_without_a_socket_timeout(ser
     monkeypatch.setattr(results, "is_worker_or_beat", lambda: is_worker)
     app = application(server.url, {"socket_timeout": 0.01} if is_worker else {})
     app.backend.mark_as_done("read", 1)
-    server.kill()
+    server.stop()
 
     with ThreadPoolExecutor(1) as threads:
         state = threads.submit(app.backend.get_state, "read")

@@ -14,6 +14,7 @@ import pytest
 from copycat.blocking import DistributedMap
 from copycat.plugins import Location
 from copycat.util.waiting import Backoff
+from tests.frameworks.copycat_server import running_server
 
 celery = pytest.importorskip("celery", minversion="5.7")  # before that, a timeout of 0 means no limit
 redis = pytest.importorskip("redis")
@@ -21,7 +22,6 @@ pytest.importorskip("msgpack")
 pytest.importorskip("copycat.celery")
 
 from tests.frameworks import result_calls as calls  # noqa: E402
-from tests.frameworks.test_celery_results import Server  # noqa: E402
 
 SEEDS = int(os.environ.get("RESULT_SEEDS", "0"))
 WRITES_PER_SEED = 80
@@ -124,9 +124,9 @@ def test_every_call_across_a_restart_has_the_outcome_that_it_has_with_a_running_
     names = [name for name in calls.CALLS if name not in (*skipped, "set", "delete", "expire")]
     expected = {name: calls.outcome(calls.CALLS[name], prepare(urls[0], n), case(name)) for n, name in enumerate(names)}
 
-    with Server(tmp_path) as server, ThreadPoolExecutor(len(names)) as threads:
+    with running_server(tmp_path) as server, ThreadPoolExecutor(len(names)) as threads:
         apps = {name: prepare(server.url, number) for number, name in enumerate(names)}
-        server.kill()
+        server.stop()
         running = {name: threads.submit(calls.outcome, calls.CALLS[name], apps[name], case(name)) for name in names}
         Event().wait(3)  # the length of the outage
         server.start()
