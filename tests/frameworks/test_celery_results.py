@@ -41,6 +41,12 @@ def count_parts(place):
     return place.handle("celery/parts/results", DistributedMap).size()
 
 
+@pytest.fixture(autouse=True)
+def _outside_a_worker(monkeypatch):
+    """Other tests run workers in this process."""
+    monkeypatch.setattr(results, "is_worker_or_beat", lambda: False)
+
+
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):
     with running_server(tmp_path_factory.mktemp("results")) as server:
