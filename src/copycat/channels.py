@@ -1,10 +1,13 @@
-"""A layer of Django Channels: the websockets of all processes hear the same groups.
+"""A channel layer for Django Channels.
 
     CHANNEL_LAYERS = {"default": {"BACKEND": "copycat.channels.Layer", "CONFIG": {"location": BASE_DIR / "data"}}}
 
-A group is the key of a topic, so each process is sent the messages of its own groups alone. The name of a channel that
-belongs to a socket says which process has it. What has no such owner, as the channels of `runworker`, is a queue. The
-groups of those are in a map, of which each process has a live copy.
+The name of a socket's channel contains the id of its owner, the process that has the socket. The owner keeps the
+channel's messages and memberships in memory. Processes talk over one topic, whose keys are groups and owners, so each
+process gets only what concerns it. A channel without an owner, such as a channel of `runworker`, is a queue, and its
+memberships are in a map, of which each process has a copy.
+
+Processes of earlier releases use the same resources during an upgrade, so paths, keys and messages keep their form.
 """
 
 import copycat  # noqa: F401  # first: see there what happens if a file of this folder is run
@@ -12,44 +15,86 @@ import copycat  # noqa: F401  # first: see there what happens if a file of this 
 # isort: split
 
 import asyncio
+import logging
+import threading
 from collections import deque
-from collections.abc import Awaitable, Iterator, Mapping
-from contextlib import contextmanager, suppress
-from copy import deepcopy
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from concurrent.futures import Future
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
+from math import inf
 from os import PathLike
-from time import monotonic
-from typing import Any, Final
+from typing import Any, Final, NamedTuple, TypeVar
 from uuid import uuid4
+from weakref import ref
 
 import channels
 from channels.exceptions import ChannelFull, MessageTooLarge
 from channels.layers import BaseChannelLayer
 
-from copycat.collections import DistributedMap, MapMirror
+from copycat.collections import DistributedMap, MapChange
 from copycat.coordination import DistributedQueue, DistributedTopic
-from copycat.errors import OverloadedError, TooLargeError
-from copycat.plugins import PATIENCE_SECONDS, Location, check_framework, in_time
+from copycat.errors import LostError, OverloadedError, QueueFullError, TooLargeError
+from copycat.io.serializer import Serializer
+from copycat.plugins import (
+    PATIENCE_SECONDS,
+    TROUBLE,
+    Location,
+    check_framework,
+    in_time,
+    key_text,
+    plain_value,
+    stored_ttl,
+)
+from copycat.util.clock import SystemClock
+from copycat.util.waiting import Backoff
 
 check_framework(channels, "4.2.1")
 
+_log = logging.getLogger(__name__)
+_clock = SystemClock()
+_default_serializer = Serializer()
+
+T = TypeVar("T")
+
 Message = dict[str, Any]
 
-SAID: Final = "channels/said"
+TOPIC: Final = "channels/said"
 QUEUES: Final = "channels/queue/"
 GROUPS: Final = "channels/groups"
-"""The groups of queues: each key is a group and a channel."""
+"""The memberships of queues. Each key is a group and a channel."""
+CHANGES: Final = "channels/changes"
+"""Changes of membership that a socket's owner has yet to confirm. Each key is an owner, a group and a channel."""
+FLUSH_KEY: Final = ("flush",)
+
+CONFIRMING: Final = "v"
+"""The first letter of the id of an owner that reads CHANGES. The ids of releases up to 0.9 are hexadecimal."""
+
+DELIVERIES_PER_STEP: Final = 500
+"""The work of one iteration of Copycat's event loop: about a millisecond."""
+BYTES_PER_DELIVERY: Final = 16
+"""Encoding this many bytes takes about as long as one delivery."""
+RECEIVERS_PER_STEP: Final = 64
+RECEIVED_BYTES_PER_STEP: Final = 256 << 10
+"""The receivers of broadcasts that resume in one iteration of the application's event loop, and what they decode."""
+SWEEP_SECONDS_MIN: Final = 0.05
+SWEEP_SECONDS_MAX: Final = 60.0
 
 
 class Layer(BaseChannelLayer):
-    """A channel layer. location: a directory, or the URL of servers. open: further arguments of `copycat.open`.
+    """A channel layer on a directory or on servers.
 
-    expiry: seconds after which a message goes that was not received. capacity: messages that a channel holds;
-    channel_capacity: the same for some channels, by pattern. group_expiry: seconds after which a channel that belongs
-    to no process leaves its groups. socket_timeout: seconds to wait for a cluster which is away.
+    Args:
+        location: A directory, or the URL of servers.
+        open: Further arguments of `copycat.open`.
+        expiry: The seconds after which an unread message is removed.
+        capacity: The number of messages that a channel holds.
+        channel_capacity: The capacity of some channels, by pattern.
+        group_expiry: The seconds after its last `group_add` at which a channel leaves that group.
+        socket_timeout: The seconds that calls wait for an unreachable cluster. `receive` waits without a limit.
     """
 
-    extensions = ("groups", "flush")
+    extensions = ["groups", "flush"]  # noqa: RUF012  # Channels specifies a list
 
     def __init__(
         self,
@@ -65,87 +110,652 @@ class Layer(BaseChannelLayer):
         super().__init__(expiry=expiry, capacity=capacity)
         self.channel_capacity = self.compile_capacities(channel_capacity or {})
         self.group_expiry = group_expiry
+        self.socket_timeout = socket_timeout
         self._location = Location(location, open, setting='"location" in CHANNEL_LAYERS', patience=socket_timeout)
-        self._ears: Ears | None = None
+        self._router: Router | None = None
 
-    async def _here(self) -> "Ears":
-        """Return the ears of this process. The first call opens the location, on a thread, for that takes some time."""
-        if self._ears is None or self._ears.is_over:
-            self._ears = await asyncio.to_thread(self._location.once, Ears, self)
-        return self._ears
+    async def _here(self) -> "Router":
+        """Return the router of this process. The first call opens the location, on a thread because that blocks."""
+        if self._router is None or self._router.is_over:
+            self._router = await asyncio.to_thread(self._location.once, Router, self)
+        return self._router
+
+    def _channel_name(self, channel: str) -> str:
+        self.require_valid_channel_name(channel)
+        return key_text(channel)
+
+    def _group_name(self, group: str) -> str:
+        self.require_valid_group_name(group)
+        return key_text(group)
 
     # -- channels ------------------------------------------------------------------------------------------------------
 
     async def new_channel(self, prefix: str = "specific") -> str:
-        """The name of a channel of this process."""
-        return f"{prefix}.{(await self._here()).id}!{uuid4().hex[:20]}"
+        """Return the name of a new channel, on which only this process can receive."""
+        return (await self._here()).new_channel(prefix)
 
     async def send(self, channel: str, message: Message) -> None:
-        """Send to one channel. Raises ChannelFull and MessageTooLarge."""
-        self.require_valid_channel_name(channel)
+        """Send a message to one channel.
+
+        Raises:
+            ChannelFull: The channel is full, or the cluster has no room.
+            MessageTooLarge: The message is for another process or a queue, and has more than 1 MiB.
+        """
+        _check_message(message)
+        channel = self._channel_name(channel)
         here = await self._here()
         owner = owner_of(channel)
-        if owner == here.id:
-            if not here.deliver(channel, message):
-                raise ChannelFull(channel)
-            return
-        with _as_channels_has_it(channel):
-            if owner is not None:
+        message = here.normalize(message)
+        with _channels_errors(channel):
+            if owner is None:
+                await here.send_to_queue(channel, message)
+            elif owner != here.id:
                 await here.loop.reach(here.topic.publish, ["send", channel, message], key=owner)
-            else:
-                put = partial(here.queue(channel).put, limit=self.get_capacity(channel), ttl=self.expiry)
-                await here.loop.reach(put, message)
+            elif not here.deliver(channel, here.encode(message, _clock.monotonic())):
+                raise ChannelFull(channel)
 
     async def receive(self, channel: str) -> Message:
-        """The next message of a channel. A caller that gives up waiting loses none."""
-        self.require_valid_channel_name(channel)
+        """Wait for the next message of a channel, also through an outage. Cancelling the call loses no message."""
+        channel = self._channel_name(channel)
+        owner = owner_of(channel)
+        if owner is None:
+            return await _retry(self._location, partial(self._receive_from_queue, channel))
         here = await self._here()
-        if owner_of(channel) is not None:
-            return await here.receive(channel)
-        return await here.loop.reach(here.queue(channel).get, timeout=None)
+        if owner != here.id:
+            raise AssertionError(f"{channel!r} belongs to another process: receive where new_channel() returned it")
+        return await here.receive(channel)
+
+    async def _receive_from_queue(self, channel: str) -> Message:
+        return await (await self._here()).receive_from_queue(channel)
 
     async def flush(self) -> None:
-        """Forget all messages, and the groups of this process."""
+        """Remove the messages and groups of all processes."""
         here = await self._here()
-        await here.loop.reach(here.forget)
-        await here.loop.reach(here.shared_groups.clear)
+        await here.loop.reach(here.flush)
         for path in await here.loop.reach(here.loop.copycat.paths, QUEUES, timeout=self._location.seconds):
-            await here.loop.reach(here.queue(path.removeprefix(QUEUES)).clear)
+            queue = await here.queue(path.removeprefix(QUEUES))
+            await here.loop.reach(queue.clear)
+
+    async def close(self) -> None:
+        """Do nothing: all plug-ins of a process share one connection, which closes when the process exits.
+
+        Programs that were written for other layers call this, or `close_pools`, and may use the layer afterwards.
+        """
+
+    close_pools = close
 
     # -- groups --------------------------------------------------------------------------------------------------------
 
     async def group_add(self, group: str, channel: str) -> None:
-        """Have a channel hear a group. It leaves with its process, or with `group_discard`."""
+        """Add a channel to a group for `group_expiry` seconds from now. A socket also leaves when its process ends."""
         await self._change_group("add", group, channel)
 
     async def group_discard(self, group: str, channel: str) -> None:
-        """Have a channel hear a group no more."""
+        """Remove a channel from a group, if it is a member."""
         await self._change_group("discard", group, channel)
 
-    async def _change_group(self, what: str, group: str, channel: str) -> None:
-        self.require_valid_group_name(group)
-        self.require_valid_channel_name(channel)
-        here, owner = await self._here(), owner_of(channel)
-        if owner is None:
-            await here.loop.reach(here.change_shared, what, group, channel)
-        elif owner == here.id:
-            await here.loop.reach(getattr(here, what), group, channel)
-        else:
-            await here.loop.reach(here.topic.publish, [what, group, channel], key=owner)
+    async def _change_group(self, action: str, group: str, channel: str) -> None:
+        group = self._group_name(group)
+        channel = self._channel_name(channel)
+        here = await self._here()
+        await here.loop.reach(here.change_group, action, group, channel)
 
     async def group_send(self, group: str, message: Message) -> None:
-        """Send to all channels of a group. One that is full misses it."""
-        self.require_valid_group_name(group)
+        """Send a message to every channel of a group. A channel that is full misses it.
+
+        Raises:
+            ChannelFull: The cluster has no room.
+            MessageTooLarge: The message has more than 1 MiB.
+        """
+        group = self._group_name(group)
+        message = dict(message) if isinstance(message, Mapping) else message
+        _check_message(message)
         here = await self._here()
-        with _as_channels_has_it(group):
-            await here.loop.reach(here.topic.publish, message, key=("group", group))
-        for channel in here.shared_members(group):
-            with suppress(ChannelFull):
-                await self.send(channel, message)
+        message = here.normalize(message)
+        with _channels_errors(group):
+            for channel in await here.loop.reach(here.broadcast, group, message):
+                try:
+                    await here.send_to_queue(channel, message)
+                except QueueFullError:
+                    _log.info("channel %s is full, and misses a message to group %s", channel, group)
+
+
+class Envelope(NamedTuple):
+    """A message in the channels of this process. They share its bytes, and each receiver decodes its own copy."""
+
+    data: bytes
+    arrived_at: float
+    is_broadcast: bool
+    """Whether it has more receivers than may resume in one iteration of their event loop."""
+
+
+class ChannelBox:
+    """The unread messages and the memberships of one channel of this process."""
+
+    def __init__(self, capacity: int) -> None:
+        self.capacity = capacity
+        self.messages: deque[Envelope] = deque()
+        self.waiters: list[asyncio.Future[None]] = []
+        self.groups: dict[str, float] = {}  # the time of the last `group_add`, by group
+        self.used_at = _clock.monotonic()  # the last `receive` or `group_add`
+        self.creator: ref[asyncio.Task[Any]] | None = None  # the task that called `new_channel`
+        self.is_read = False  # whether there was a `receive`, and the last one was not cancelled
+        self._expired_at = -inf  # the arrival of the newest message that expired
+
+    def expire(self, before: float) -> None:
+        """Remove the messages that arrived before this time."""
+        while self.messages and self.messages[0].arrived_at < before:
+            self._expired_at = self.messages.popleft().arrived_at
+
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether a message has expired since the channel was last used, and no consumer is still running.
+
+        A consumer does not call `receive` while a handler runs, so the lack of a waiter proves nothing.
+        """
+        if self.waiters or self._expired_at < self.used_at:
+            return False
+        task = None if self.creator is None else self.creator()
+        return task is None or task.done() or not self.is_read
+
+
+class Group:
+    """The members of a group in this process, and the listener that they share."""
+
+    def __init__(self) -> None:
+        self.members: dict[str, ChannelBox] = {}
+        self.listening: asyncio.Future[Any] | None = None
+
+
+class Wakeups:
+    """Resumes receivers on their event loops. Any thread may use it.
+
+    Receivers of broadcasts resume a few in each iteration, so that the other tasks of their loop run in between.
+    """
+
+    def __init__(self, lock: "threading.RLock") -> None:
+        self._lock = lock
+        self._pending: dict[asyncio.AbstractEventLoop, deque[tuple[asyncio.Future[None], int]]] = {}
+
+    def add(self, waiter: "asyncio.Future[None]", envelope: Envelope) -> None:
+        """Resume the task that awaits `waiter`, which will then decode `envelope`."""
+        loop = waiter.get_loop()
+        with self._lock, suppress(RuntimeError):  # the loop is closed
+            if not envelope.is_broadcast:
+                loop.call_soon_threadsafe(_resolve, waiter)
+                return
+            if loop not in self._pending:
+                loop.call_soon_threadsafe(self._step, loop)
+                self._pending[loop] = deque()
+            self._pending[loop].append((waiter, len(envelope.data)))
+
+    def forget_closed_loops(self) -> None:
+        """Release the receivers whose loop was closed before they resumed."""
+        with self._lock:
+            self._pending = {loop: pending for loop, pending in self._pending.items() if not loop.is_closed()}
+
+    def _step(self, loop: asyncio.AbstractEventLoop) -> None:
+        with self._lock:
+            pending = self._pending[loop]
+            count = 0
+            total_bytes = 0
+            while pending and count < RECEIVERS_PER_STEP and total_bytes < RECEIVED_BYTES_PER_STEP:
+                waiter, size_bytes = pending.popleft()
+                _resolve(waiter)
+                count += 1
+                total_bytes += size_bytes
+            if pending:
+                loop.call_soon(self._step, loop)
+            else:
+                del self._pending[loop]
+
+
+class Router:
+    """The channels of one process, and its link to the other processes.
+
+    Applications call from any thread, so a lock guards the boxes. Groups change only on Copycat's event loop. There one
+    task handles the cluster's events in order, and yields often enough to keep the session and other calls going.
+    """
+
+    def __init__(self, location: Location, layer: Layer) -> None:
+        self._location = location
+        self._layer = layer
+        self.id = CONFIRMING + uuid4().hex[:11]
+        self.loop = location.loop
+        self._lock = threading.RLock()  # reentrant, because the garbage collector may finalize a `receive` at any time
+        self._boxes: dict[str, ChannelBox] = {}
+        self._wakeups = Wakeups(self._lock)
+        self._groups: dict[str, Group] = {}
+        self._queue_members: dict[str, set[str]] = {}  # the copy of GROUPS
+        self._known_queues: set[str] = set()
+        self._backlog: asyncio.Queue[Callable[[], Awaitable[object]]] = asyncio.Queue()
+        self._is_idle = True
+        self._work = 0  # since the last yield, in deliveries
+        self._confirming: set[str] = set()  # the tokens of changes that are applied, but may still be in CHANGES
+        # Handles cannot be created on Copycat's event loop.
+        topic, _, _ = self.topic, self._queue_groups, self._changes
+        self._serializer = topic.serializer
+        self._tasks = topic.session.callbacks
+        self.loop.wait(self._start)
+
+    async def _start(self) -> None:
+        topic = self.topic
+        groups = self._queue_groups
+        reload = partial(self._enqueue, _retry, self._location, self._load_queue_members)
+        with ExitStack() as listeners:
+            for handle, listen in (
+                (topic, partial(topic.on_message, self._on_request, key=self.id, on_gap=self._on_gap)),
+                (topic, partial(topic.on_message, self._on_flush, key=FLUSH_KEY, on_gap=_ignore_gap)),
+                # A mirror of the map would lag. These events arrive before the result of any later `group_send`.
+                (groups, partial(groups.on_add, self._on_queue_change, on_gap=_ignore_gap)),
+                (groups, partial(groups.on_remove, self._on_queue_change, on_gap=reload)),
+            ):
+                listeners.enter_context(await in_time(handle, listen))
+            await self._load_queue_members()
+            listeners.pop_all()
+        self._tasks.start(self._handle_backlog())
+        self._tasks.start(self._sweep_regularly())
+
+    @property
+    def is_over(self) -> bool:
+        """Whether this is another process by now, or the Copycat was closed."""
+        return self.loop.is_inherited or self.loop.is_closed
+
+    @property
+    def topic(self) -> DistributedTopic[Any]:
+        """The topic over which processes talk."""
+        return self._location.handle(TOPIC, DistributedTopic[Any])
+
+    @property
+    def _queue_groups(self) -> DistributedMap[tuple[str, str], bool]:
+        return self._location.handle(GROUPS, DistributedMap[tuple[str, str], bool])
+
+    @property
+    def _changes(self) -> DistributedMap[tuple[str, str, str], tuple[str, str]]:
+        return self._location.handle(CHANGES, DistributedMap[tuple[str, str, str], tuple[str, str]])
+
+    def normalize(self, message: Message) -> Message:
+        """Return a copy of a message with the types in which it arrives."""
+        plain: Message = plain_value(message, self._is_application_type)
+        _tuples_to_lists(plain)
+        return plain
+
+    def _is_application_type(self, kind: type) -> bool:
+        """Whether the application has registered a class. Every serializer knows some, such as OrderedDict."""
+        return self._serializer.is_registered(kind) and not _default_serializer.is_registered(kind)
+
+    # -- queues, on the application's event loops ----------------------------------------------------------------------
+
+    async def queue(self, channel: str) -> DistributedQueue[Any]:
+        """Return the queue of a channel without an owner. The first call creates it, on a thread because that blocks."""
+        find = partial(self._location.handle, f"{QUEUES}{channel}", DistributedQueue[Any])
+        queue: DistributedQueue[Any] = find() if channel in self._known_queues else await asyncio.to_thread(find)
+        self._known_queues.add(channel)
+        return queue
+
+    async def send_to_queue(self, channel: str, message: Message) -> None:
+        """Put a message into the queue of a channel. Raises QueueFullError."""
+        capacity = self._layer.get_capacity(channel)
+        if capacity < 1:
+            raise QueueFullError(f"its capacity is {capacity}")
+        queue = await self.queue(channel)
+        await self.loop.reach(queue.put, message, limit=capacity, ttl=stored_ttl(self._layer.expiry))
+
+    async def receive_from_queue(self, channel: str) -> Message:
+        """Wait for the next message in the queue of a channel."""
+        queue = await self.queue(channel)
+        taken: Future[Message] = Future()
+
+        async def take() -> None:
+            taken.set_result(await queue.get(timeout=None))
+
+        def put_back(_: object) -> None:
+            self.loop.start(queue.put, taken.result(), ttl=stored_ttl(self._layer.expiry), timeout=None)
+
+        try:
+            await self.loop.reach(take)
+        except asyncio.CancelledError:
+            taken.add_done_callback(put_back)  # the message may be on its way from Copycat's thread to this one
+            raise
+        return taken.result()
+
+    # -- sockets, on any thread ----------------------------------------------------------------------------------------
+
+    def new_channel(self, prefix: str) -> str:
+        """Create a channel for the calling task."""
+        channel = f"{prefix}.{self.id}!{uuid4().hex[:20]}"
+        task = asyncio.current_task()
+        with self._lock:
+            self._box(channel).creator = None if task is None else ref(task)
+        return channel
+
+    def _box(self, channel: str) -> ChannelBox:
+        """Return the box of a channel, without its expired messages. The caller holds the lock."""
+        box = self._boxes.get(channel)
+        if box is None:
+            box = ChannelBox(self._layer.get_capacity(channel))
+            self._boxes[channel] = box
+        box.expire(_clock.monotonic() - self._layer.expiry)
+        return box
+
+    def encode(self, message: Message, arrived_at: float, receivers: int = 1) -> Envelope:
+        """Encode a message for channels of this process. Raises SerializationError."""
+        data = self._serializer.encode_state(message)
+        is_much = receivers > RECEIVERS_PER_STEP or (receivers - 1) * len(data) > RECEIVED_BYTES_PER_STEP
+        return Envelope(data, arrived_at, is_much)
+
+    def deliver(self, channel: str, envelope: Envelope) -> bool:
+        """Put a message into a channel of this process. Return False if the channel is full."""
+        with self._lock:
+            box = self._box(channel)
+            if len(box.messages) >= box.capacity:
+                return False
+            box.messages.append(envelope)
+            while box.waiters:
+                self._wakeups.add(box.waiters.pop(0), envelope)
+        return True
+
+    async def receive(self, channel: str) -> Message:
+        """Wait for the next message of a channel of this process."""
+        has_waited = False
+        while True:
+            with self._lock:
+                box = self._box(channel)
+                box.used_at = _clock.monotonic()
+                box.is_read = True
+                if box.messages and (has_waited or not box.messages[0].is_broadcast):
+                    envelope = box.messages.popleft()
+                    break
+                waiter = asyncio.get_running_loop().create_future()
+                if box.messages:
+                    self._wakeups.add(waiter, box.messages[0])
+                else:
+                    box.waiters.append(waiter)
+            try:
+                await waiter
+            except BaseException:
+                with self._lock, suppress(ValueError):  # a message has removed the waiter already
+                    box.is_read = False
+                    box.waiters.remove(waiter)
+                raise
+            has_waited = True
+        message: Message = self._serializer.decode_state(envelope.data)
+        return message
+
+    # -- calls of the application, on Copycat's event loop -------------------------------------------------------------
+
+    async def broadcast(self, group: str, message: Message) -> list[str]:
+        """Send a message to the sockets of a group, and return the group's queues."""
+        await self.topic.publish(message, key=("group", group))
+        await self._catch_up()
+        return sorted(self._queue_members.get(group, ()))
+
+    async def flush(self) -> None:
+        """Remove all memberships, and the messages of all sockets."""
+        published = self.topic.publish(True, key=FLUSH_KEY)
+        await asyncio.gather(published, self._queue_groups.clear(), self._changes.clear())
+        await self._catch_up()
+
+    async def _catch_up(self) -> None:
+        """Wait until the events that have arrived are handled, so that the caller's next call cannot overtake them."""
+        if self._is_idle:
+            return
+        reached = asyncio.Event()
+
+        async def notify() -> None:
+            reached.set()
+
+        self._enqueue(notify)
+        with suppress(TimeoutError):  # after a gap, a handler may be waiting for the cluster
+            async with asyncio.timeout(self._layer.socket_timeout):
+                await reached.wait()
+
+    async def change_group(self, action: str, group: str, channel: str) -> None:
+        """Add any channel to a group, or discard it. `action` is "add" or "discard"."""
+        owner = owner_of(channel)
+        if owner is None and action == "add":
+            await self._queue_groups.put((group, channel), True, ttl=stored_ttl(self._layer.group_expiry))
+        elif owner is None:
+            await self._queue_groups.remove((group, channel))
+        elif owner == self.id and action == "add":
+            await self._add(group, channel)
+        elif owner == self.id:
+            self._leave(group, channel)
+        elif owner.startswith(CONFIRMING):
+            await self._request_change(owner, action, group, channel)
+        else:
+            await self.topic.publish([action, group, channel], key=owner)
+
+    async def _add(self, group: str, channel: str) -> None:
+        is_new = self._join(group, channel)
+        try:
+            await self._listen(group)
+        except BaseException:
+            if is_new:
+                self._leave(group, channel)
+            raise
+
+    async def _request_change(self, owner: str, action: str, group: str, channel: str) -> None:
+        """Ask another process to change a membership of one of its sockets.
+
+        An owner that has lost its session misses the event, so the change also stays in CHANGES until the owner removes
+        it. A discard takes effect at its place among the events. An add does only once the owner listens to the group.
+        """
+        key = owner, group, channel
+        token = uuid4().hex
+        _, listeners = await asyncio.gather(
+            self._changes.put(key, (action, token), ttl=stored_ttl(self._layer.group_expiry)),
+            self.topic.publish([action, group, channel, token], key=owner),
+        )
+        if action == "add" and listeners:
+            pauses = Backoff(0.001, 0.05)
+            with suppress(TimeoutError, *TROUBLE):  # the change is stored, so an owner that is paused applies it later
+                async with asyncio.timeout(self._layer.socket_timeout):
+                    while await self._changes.get(key) == (action, token):
+                        await pauses.pause()
+
+    # -- memberships, on Copycat's event loop --------------------------------------------------------------------------
+
+    def _join(self, name: str, channel: str) -> bool:
+        """Begin or renew a membership. Return whether it is new."""
+        with self._lock:
+            box = self._box(channel)
+            is_new = name not in box.groups
+            box.used_at = _clock.monotonic()
+            box.groups[name] = box.used_at
+        self._groups.setdefault(name, Group()).members[channel] = box
+        return is_new
+
+    async def _listen(self, name: str) -> None:
+        """Wait until this process gets the messages of a group, if the group has members here."""
+        group = self._groups.get(name)
+        if group is None or _has_succeeded(group.listening):
+            return
+        await in_time(self.topic, self._register, name, group)
+
+    async def _register(self, name: str, group: Group) -> None:
+        if group.listening is None or group.listening.done():
+            on_message = partial(self._on_group_message, name, group)
+            group.listening = self.topic.on_message(on_message, key=("group", name), on_gap=_ignore_gap)
+        await asyncio.shield(group.listening)  # other members wait for it, too
+
+    def _leave(self, name: str, channel: str) -> None:
+        group = self._groups.get(name)
+        if group is None or channel not in group.members:
+            return
+        del group.members.pop(channel).groups[name]
+        if not group.members:
+            del self._groups[name]
+            if group.listening is not None:
+                group.listening.add_done_callback(_close_listener)
+
+    async def _sweep_regularly(self) -> None:
+        seconds = min(self._layer.expiry, self._layer.group_expiry, SWEEP_SECONDS_MAX)
+        while True:
+            await asyncio.sleep(max(seconds, SWEEP_SECONDS_MIN))
+            await self._sweep()
+
+    async def _sweep(self) -> None:
+        """Remove expired messages and memberships, and what is left of sockets that have gone."""
+        self._wakeups.forget_closed_loops()
+        with self._lock:
+            names = list(self._boxes)
+        for channel in names:
+            now = _clock.monotonic()
+            with self._lock:
+                box = self._box(channel)
+                box.waiters = [waiter for waiter in box.waiters if not waiter.get_loop().is_closed()]
+                is_abandoned = box.is_abandoned
+                ended = [name for name, at in box.groups.items() if is_abandoned or at < now - self._layer.group_expiry]
+                for name in ended:
+                    self._leave(name, channel)
+                if not (box.groups or box.messages or box.waiters) and box.used_at < now - self._layer.expiry:
+                    del self._boxes[channel]
+            if ended:
+                reason = "a message expired unread" if is_abandoned else "group_expiry has passed"
+                _log.info("channel %s has left %s: %s", channel, ", ".join(ended), reason)
+            await self._count_work(1 + 10 * len(ended))  # closing a listener sends a command
+
+    # -- events, on Copycat's event loop ------------------------------------------------------------------
+
+    def _enqueue(self, handler: Callable[..., Awaitable[object]], *arguments: Any) -> None:
+        self._is_idle = False
+        self._backlog.put_nowait(partial(handler, *arguments))
+
+    async def _handle_backlog(self) -> None:
+        while True:
+            try:
+                await (await self._backlog.get())()
+            except Exception:
+                _log.exception("the channel layer could not handle an event")
+            await self._count_work(1)
+            self._is_idle = self._backlog.empty()
+
+    async def _count_work(self, deliveries: int) -> None:
+        """Let the event loop run after each DELIVERIES_PER_STEP."""
+        self._work += deliveries
+        if self._work >= DELIVERIES_PER_STEP:
+            self._work = 0
+            await asyncio.sleep(0)
+
+    def _on_group_message(self, name: str, group: Group, message: Message) -> None:
+        self._enqueue(self._fan_out, name, group, message, _clock.monotonic())
+
+    async def _fan_out(self, name: str, group: Group, message: Message, arrived_at: float) -> None:
+        if arrived_at < _clock.monotonic() - self._layer.expiry:
+            return  # this bounds the backlog
+        members = group.members.copy()
+        envelope = self.encode(message, arrived_at, len(members))
+        joined_after = arrived_at - self._layer.group_expiry
+        full = 0
+        for channel, box in members.items():
+            if box.groups.get(name, -inf) >= joined_after and not self.deliver(channel, envelope):
+                full += 1
+            await self._count_work(1)
+        if full:
+            _log.info("%d of %d channels are full, and miss a message to group %s", full, len(members), name)
+        await self._count_work(len(envelope.data) // BYTES_PER_DELIVERY)
+
+    def _on_request(self, request: list[Any]) -> None:
+        action, *arguments = request
+        if action == "send":
+            self._enqueue(self._send_here, *arguments, _clock.monotonic())
+        else:
+            self._enqueue(self._apply_change, action, *arguments)
+
+    async def _send_here(self, channel: str, message: Message, arrived_at: float) -> None:
+        envelope = self.encode(message, arrived_at)
+        if not self.deliver(channel, envelope):
+            _log.info("channel %s is full, and misses a message from another process", channel)
+        await self._count_work(len(envelope.data) // BYTES_PER_DELIVERY)
+
+    async def _apply_change(self, action: str, group: str, channel: str, token: str | None = None) -> None:
+        """Apply what another process has requested. Releases up to 0.9 send no token, and expect no confirmation."""
+        if action == "add":
+            self._join(group, channel)
+        else:
+            self._leave(group, channel)
+        if token is not None:
+            self._confirming.add(token)
+        self._tasks.start(self._confirm(action, group, channel, token))
+
+    async def _confirm(self, action: str, group: str, channel: str, token: str | None) -> None:
+        await _retry(self._location, partial(self._listen, group))
+        if token is not None:
+            await _retry(self._location, lambda: self._changes.remove((self.id, group, channel), (action, token)))
+            self._confirming.discard(token)
+
+    def _on_gap(self) -> None:
+        _log.warning(
+            "%s: the sockets of this process may have missed messages, because it lost its session or fell behind. "
+            "They stay in their groups",
+            self._location.setting,
+        )
+        self._enqueue(self._recover_changes)
+
+    async def _recover_changes(self) -> None:
+        """Apply the changes whose events were missed, before any later message is delivered."""
+        applied = set(self._confirming)
+        missed = await _retry(self._location, lambda: self._changes.items(prefix=(self.id,)))
+        for (_, group, channel), (action, token) in missed:
+            if token not in applied:
+                await self._apply_change(action, group, channel, token)
+            await self._count_work(1)
+
+    def _on_queue_change(self, change: MapChange[tuple[str, str], bool]) -> None:
+        self._enqueue(self._set_queue_member, *change.key, change.new is not None)
+
+    async def _set_queue_member(self, group: str, channel: str, is_member: bool) -> None:
+        members = self._queue_members.setdefault(group, set())
+        if is_member:
+            members.add(channel)
+        else:
+            members.discard(channel)
+        if not members:
+            del self._queue_members[group]
+
+    async def _load_queue_members(self) -> None:
+        members: dict[str, set[str]] = {}
+        async for group, channel in self._queue_groups.keys():
+            members.setdefault(group, set()).add(channel)
+        self._queue_members = members
+
+    def _on_flush(self, _: object) -> None:
+        self._enqueue(self._clear)
+
+    async def _clear(self) -> None:
+        with self._lock:
+            for channel, box in self._boxes.items():
+                box.messages.clear()
+                for name in list(box.groups):
+                    self._leave(name, channel)
+
+
+def owner_of(channel: str) -> str | None:
+    """Return the id of the process that owns a channel, or None if the channel is a queue."""
+    name, mark, _ = channel.partition("!")
+    return name.rpartition(".")[2] if mark else None
+
+
+def _check_message(message: object) -> None:
+    """Raise AssertionError for the messages that other layers refuse with that error."""
+    if not isinstance(message, dict):
+        raise AssertionError(f"a message must be a dict, not {type(message).__name__}")  # noqa: TRY004
+    if "__asgi_channel__" in message:
+        raise AssertionError("Channels reserves the key '__asgi_channel__': remove it from the message")
+
+
+def _tuples_to_lists(container: Any) -> None:
+    """Replace the tuples within a dict or a list by lists, as Channels specifies."""
+    for key, value in container.items() if type(container) is dict else enumerate(container):
+        if type(value) is tuple:
+            container[key] = list(value)
+        if type(value) in (dict, list, tuple):
+            _tuples_to_lists(container[key])
 
 
 @contextmanager
-def _as_channels_has_it(name: str) -> Iterator[None]:
+def _channels_errors(name: str) -> Iterator[None]:
     """Raise the errors of Channels for what cannot be sent."""
     try:
         yield
@@ -155,173 +765,30 @@ def _as_channels_has_it(name: str) -> Iterator[None]:
         raise MessageTooLarge(f"{name}: {error}") from error
 
 
-class ChannelBox:
-    """The messages of one channel, from any thread to whichever event loop waits for them."""
-
-    def __init__(self) -> None:
-        self.messages: deque[tuple[float, Message]] = deque()  # each with when it came
-        self.waiting: dict[asyncio.Future[None], asyncio.AbstractEventLoop] = {}
-
-    def drop(self, before: float) -> None:
-        """Drop what is older than that."""
-        with suppress(IndexError):  # another thread was faster
-            while self.messages and self.messages[0][0] < before:
-                self.messages.popleft()
-
-    def wake(self) -> None:
-        """There is a message."""
-        for waiter, loop in list(self.waiting.items()):
-            with suppress(RuntimeError):  # that loop has ended
-                loop.call_soon_threadsafe(_settle, waiter)
+async def _retry(location: Location, call: Callable[[], Awaitable[T]]) -> T:
+    """Repeat a call until the cluster serves it."""
+    pauses = Backoff(0.05, 1.0)
+    while True:
+        try:
+            return await call()
+        except (*TROUBLE, LostError) as error:
+            location.tell("the channel layer waits for the cluster", error)
+        await pauses.pause()
 
 
-class Ears:
-    """The channels of one process, and their groups. Groups change on the loop of the Copycat alone."""
-
-    def __init__(self, location: Location, layer: Layer) -> None:
-        self._location = location
-        self._layer = layer
-        self.id = uuid4().hex[:12]
-        self.loop = location.loop
-        self._boxes: dict[str, ChannelBox] = {}
-        self._groups: dict[str, set[str]] = {}
-        self._listeners: dict[str, Any] = {}
-        self._changing = asyncio.Lock()
-        self._swept = monotonic()
-        self._shared = self.loop.wait(self._follow, self.shared_groups)
-        self.loop.wait(in_time, self.topic, self.topic.on_message, self._hear, key=self.id)
-
-    @property
-    def is_over(self) -> bool:
-        """Whether this is another process by now, or the Copycat was closed."""
-        return self.loop.is_inherited or self.loop.is_closed
-
-    @property
-    def topic(self) -> DistributedTopic[Any]:
-        """The topic by which processes speak to one another."""
-        return self._location.handle(SAID, DistributedTopic[Any])
-
-    @property
-    def shared_groups(self) -> DistributedMap[tuple[str, str], bool]:
-        """The groups of channels that belong to no process."""
-        return self._location.handle(GROUPS, DistributedMap[tuple[str, str], bool])
-
-    def queue(self, channel: str) -> DistributedQueue[Any]:
-        """Return the queue of a channel that belongs to no process."""
-        return self._location.handle(f"{QUEUES}{channel}", DistributedQueue[Any])
-
-    async def _follow(self, groups: DistributedMap[tuple[str, str], bool]) -> MapMirror[tuple[str, str], bool]:
-        """Begin the live copy of the groups of queues."""
-        return await groups.mirror().__aenter__()
-
-    # -- messages ------------------------------------------------------------------------------------------------------
-
-    def deliver(self, channel: str, message: Message) -> bool:
-        """Put a copy of a message into a channel of this process. False if that is full. Any thread may do that."""
-        self._sweep()
-        box = self._boxes.setdefault(channel, ChannelBox())
-        box.drop(monotonic() - self._layer.expiry)
-        if len(box.messages) >= self._layer.get_capacity(channel):
-            return False
-        box.messages.append((monotonic(), deepcopy(message)))
-        box.wake()
-        return True
-
-    async def receive(self, channel: str) -> Message:
-        """Wait for the next message of a channel of this process."""
-        loop = asyncio.get_running_loop()
-        while True:
-            box = self._boxes.setdefault(channel, ChannelBox())
-            waiter = loop.create_future()
-            box.waiting[waiter] = loop
-            try:
-                if not box.messages:
-                    await waiter
-                box.drop(monotonic() - self._layer.expiry)
-                with suppress(IndexError):  # it was too old, or another has it
-                    return box.messages.popleft()[1]
-            finally:
-                del box.waiting[waiter]
-
-    def _sweep(self) -> None:
-        """Drop the boxes of sockets that were closed: no task waits, and what they were sent is too old."""
-        now = monotonic()
-        if now - self._swept < self._layer.expiry:
-            return
-        self._swept = now
-        for channel, box in list(self._boxes.items()):
-            is_old = not box.messages or box.messages[0][0] < now - self._layer.expiry
-            if is_old and not box.waiting:
-                self._boxes.pop(channel, None)
-                self.loop.tell(partial(self._leave_all, channel))
-
-    # -- groups, on the loop of the Copycat ----------------------------------------------------------------------------
-
-    async def add(self, group: str, channel: str) -> None:
-        """This channel hears a group from now on."""
-        async with self._changing:
-            if group not in self._groups:
-                hear = partial(self._hear_group, group)
-                self._listeners[group] = await in_time(self.topic, self.topic.on_message, hear, key=("group", group))
-                self._groups[group] = set()
-            self._groups[group].add(channel)
-
-    async def discard(self, group: str, channel: str) -> None:
-        """This channel hears a group no more."""
-        async with self._changing:
-            self._leave(group, channel)
-
-    async def forget(self) -> None:
-        """Forget all channels and groups."""
-        async with self._changing:
-            for group in list(self._groups):
-                self._groups.pop(group)
-                self._listeners.pop(group).close()
-            for box in self._boxes.values():
-                box.messages.clear()
-
-    def _leave(self, group: str, channel: str) -> None:
-        members = self._groups.get(group, set())
-        members.discard(channel)
-        if not members and group in self._groups:
-            del self._groups[group]
-            self._listeners.pop(group).close()
-
-    def _leave_all(self, channel: str) -> None:
-        for group in [name for name, members in self._groups.items() if channel in members]:
-            self._leave(group, channel)
-
-    def _hear_group(self, group: str, message: Message) -> None:
-        for channel in tuple(self._groups.get(group, ())):
-            self.deliver(channel, message)
-
-    async def change_shared(self, what: str, group: str, channel: str) -> None:
-        """A channel that belongs to no process hears a group from now on, or no more."""
-        if what == "add":
-            await self.shared_groups.put((group, channel), True, ttl=self._layer.group_expiry)
-        else:
-            await self.shared_groups.remove((group, channel))
-        await self._shared.reached()
-
-    def shared_members(self, group: str) -> list[str]:
-        """The channels of a group that belong to no process."""
-        return [channel for each, channel in list(self._shared) if each == group]
-
-    def _hear(self, said: list[Any]) -> Awaitable[None] | None:
-        """Another process speaks of a channel of this one."""
-        what, first, second = said
-        if what == "send":
-            self.deliver(first, second)
-            return None
-        return self.add(first, second) if what == "add" else self.discard(first, second)
+def _has_succeeded(future: "asyncio.Future[Any] | None") -> bool:
+    return future is not None and future.done() and not future.cancelled() and future.exception() is None
 
 
-def owner_of(channel: str) -> str | None:
-    """The process that a channel belongs to; None: none."""
-    name, mark, _ = channel.partition("!")
-    return name.rpartition(".")[2] if mark else None
+def _close_listener(listening: "asyncio.Future[Any]") -> None:
+    if _has_succeeded(listening):
+        listening.result().close()
 
 
-def _settle(waiter: "asyncio.Future[None]") -> None:
+def _ignore_gap() -> None:
+    """Do nothing: all listeners of a resource learn of a gap, and another of them handles it."""
+
+
+def _resolve(waiter: "asyncio.Future[None]") -> None:
     if not waiter.done():
         waiter.set_result(None)

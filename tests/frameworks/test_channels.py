@@ -2,14 +2,19 @@
 
 import asyncio
 import shutil
+import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
+from http import HTTPStatus
 from importlib import import_module
 from pathlib import Path
+from time import monotonic
+from typing import Any
 
 import pytest
 
 from copycat.errors import ConfigurationError
+from copycat.io.serializer import Serializer
 from copycat.plugins import Location
 
 pytest.importorskip("channels")
@@ -145,19 +150,251 @@ async def test_giving_up_the_wait_loses_no_message(layer: Layer) -> None:
     assert await layer.receive(channel) == {"type": "late"}
 
 
-async def test_nothing_stays_of_a_socket_that_was_closed(place: Location) -> None:
-    layer = Layer(str(place), expiry=0.01)
-    closed = await layer.new_channel()
-    await layer.group_add("closed", closed)
+class Clock:
+    """The layer's clock, which only a test advances."""
+
+    now = 0.0
+
+    def monotonic(self) -> float:
+        return self.now
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
+    clock = Clock()
+    clock.now = monotonic()  # layers of earlier tests still sweep
+    monkeypatch.setattr("copycat.channels._clock", clock)
+    return clock
+
+
+async def sweep_after(seconds: float, layer: Layer, clock: Clock) -> None:
+    clock.now += seconds
     here = await layer._here()
-    await layer.group_send("closed", {"type": "news"})
-    living = await layer.new_channel()
-    await layer.group_add("living", living)
+    await here.loop.reach(here._sweep)
 
-    while "closed" in here._groups or closed in here._boxes:
-        await layer.group_send("living", {"type": "more"})
 
-    assert list(here._boxes) == [living]
+async def is_member(layer: Layer, group: str, channel: str) -> bool:
+    """Send to a group, and read the channel up to a marker."""
+    await layer.group_send(group, {"type": "probe"})
+    await layer.send(channel, {"type": "marker"})
+    types = []
+    while (message := await layer.receive(channel)) != {"type": "marker"}:
+        types.append(message["type"])
+    return "probe" in types
+
+
+async def test_a_socket_that_is_in_a_handler_stays_in_its_groups(other: Layer, clock: Clock) -> None:
+    channel = await asyncio.create_task(other.new_channel())
+    await other.group_add("busy", channel)
+    await other.group_send("busy", {"type": "first"})
+    await other.receive(channel)
+
+    await sweep_after(3600, other, clock)
+
+    assert await is_member(other, "busy", channel)
+
+
+async def test_a_socket_that_reads_too_slowly_stays_in_its_groups(other: Layer, clock: Clock) -> None:
+    channel = await asyncio.create_task(other.new_channel())
+    await other.group_add("slow", channel)
+    for _ in range(2):
+        await other.group_send("slow", {"type": "news"})
+    clock.now += 50
+    await other.receive(channel)
+
+    await sweep_after(20, other, clock)
+
+    assert await is_silent(other, channel)
+    assert await is_member(other, "slow", channel)
+
+
+async def test_a_running_consumer_stays_in_its_groups_although_messages_expire(other: Layer, clock: Clock) -> None:
+    channel = await other.new_channel()
+    await other.group_add("stuck", channel)
+    await other.group_send("stuck", {"type": "takes an hour"})
+    await other.receive(channel)
+    await other.group_send("stuck", {"type": "expires"})
+
+    await sweep_after(3600, other, clock)
+
+    assert await is_member(other, "stuck", channel)
+
+
+async def test_a_membership_ends_after_group_expiry_unless_it_is_renewed(other: Layer, clock: Clock) -> None:
+    channel = await other.new_channel()
+    for group in ("once", "twice"):
+        await other.group_add(group, channel)
+    clock.now += 86_000
+    await other.group_add("twice", channel)
+    assert await is_member(other, "once", channel)
+
+    clock.now += 401
+
+    assert not await is_member(other, "once", channel)
+    assert await is_member(other, "twice", channel)
+
+
+@pytest.mark.parametrize("end", ["returns", "is cancelled in receive", "never receives", "has a silent group"])
+async def test_nothing_stays_of_a_socket_that_has_gone(other: Layer, clock: Clock, end: str) -> None:
+    async def consume() -> None:
+        channel = await other.new_channel()
+        await other.group_add("gone", channel)
+        if end == "returns":
+            await other.send(channel, {"type": "last"})
+            await other.receive(channel)
+        elif end == "is cancelled in receive":
+            assert await is_silent(other, channel)
+
+    await (asyncio.create_task(consume()) if end == "returns" else consume())
+    if end != "has a silent group":
+        await other.group_send("gone", {"type": "unread"})
+
+    await sweep_after(86_401 if end == "has a silent group" else 61, other, clock)
+
+    here = await other._here()
+    assert "gone" not in here._groups
+    await sweep_after(86_401, other, clock)  # the markers of `is_silent`
+    assert (here._groups, here._boxes) == ({}, {})
+    assert await here.loop.reach(here.topic.publish, {}, key=("group", "gone")) == 0
+
+
+async def test_an_idle_process_sweeps_too(tmp_path: Path) -> None:
+    layer = Layer(tmp_path, expiry=0.01)
+    await layer.send(await layer.new_channel(), {"type": "unread"})
+    here = await layer._here()
+
+    while here._boxes:  # noqa: ASYNC110  # there is no event for this
+        await asyncio.sleep(0.01)
+
+    assert not here._boxes
+    layer._location.copycat.close()
+
+
+@pytest.fixture
+def remote(place: Location) -> Iterator[Layer]:
+    """A layer with a session and an event loop of its own."""
+    layer = Layer(str(place), open={"name": "remote"}, socket_timeout=30)
+    yield layer
+    layer._location.copycat.close()
+
+
+@pytest.mark.parametrize("is_socket", [True, False], ids=["socket", "queue"])
+async def test_a_change_by_another_process_applies_to_the_next_message(
+    place: Location, remote: Layer, is_socket: bool
+) -> None:
+    layer = Layer(str(place), socket_timeout=30)
+    channel = await remote.new_channel() if is_socket else "next-message"
+    for number in range(10):
+        sender = (layer, remote)[number % 2]
+        await layer.group_add("next", channel)
+        await sender.group_send("next", {"type": "member", "number": number})
+        await layer.group_discard("next", channel)
+        await sender.group_send("next", {"type": "no member"})
+        await layer.send(channel, {"type": "marker"})
+
+        assert await remote.receive(channel) == {"type": "member", "number": number}
+        assert await remote.receive(channel) == {"type": "marker"}
+
+
+async def test_a_socket_of_a_process_that_has_ended_can_be_added_and_discarded(other: Layer, remote: Layer) -> None:
+    channel = await remote.new_channel()
+    remote._location.copycat.close()
+
+    assert await other.group_add("ended", channel) is None
+    assert await other.group_discard("ended", channel) is None
+
+
+async def test_a_queue_keeps_the_message_that_a_cancelled_receive_has_taken(other: Layer) -> None:
+    here = await other._here()
+    queue = await here.queue("cancelled")
+    await other.send("cancelled", {"type": "job"})
+    waiting = asyncio.ensure_future(other.receive("cancelled"))
+    await asyncio.sleep(0)
+    here.loop.wait(queue.join, timeout=30)  # blocks this loop, so that the result cannot reach the receiver
+    here.loop.wait(queue.size)
+    waiting.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await waiting
+
+    assert await asyncio.wait_for(other.receive("cancelled"), 30) == {"type": "job"}
+
+
+async def test_the_first_use_of_a_queue_does_not_block_the_event_loop(other: Layer) -> None:
+    here = await other._here()
+    resume = threading.Event()
+    has_resumed = []
+    here.loop.tell(lambda: has_resumed.append(resume.wait(10)))
+    sending = asyncio.ensure_future(other.send("first-use", {"type": "job"}))
+    await asyncio.sleep(0)
+    resume.set()
+    await sending
+
+    assert has_resumed == [True]
+
+
+async def largest_step(counter: list[Any], total: int) -> int:
+    """Return the most that a list grows by in one iteration of the running loop, until it has `total` items."""
+    largest = 0
+    while (before := len(counter)) < total:
+        await asyncio.sleep(0)
+        largest = max(largest, len(counter) - before)
+    return largest
+
+
+@pytest.mark.parametrize(("sockets", "size_bytes", "receivers_max"), [(1500, 1, 64), (40, 100_000, 3)])
+async def test_a_broadcast_is_spread_over_iterations_of_both_loops(
+    other: Layer, monkeypatch: pytest.MonkeyPatch, sockets: int, size_bytes: int, receivers_max: int
+) -> None:
+    here = await other._here()
+    group = f"crowd-{sockets}"
+    names = [await other.new_channel() for _ in range(sockets)]
+    await asyncio.gather(*(other.group_add(group, each) for each in names))
+    delivered: list[str] = []
+    received: list[dict[str, Any]] = []
+    deliver = here.deliver
+    monkeypatch.setattr(here, "deliver", lambda name, envelope: delivered.append(name) or deliver(name, envelope))
+
+    async def consume(channel: str) -> list[int]:
+        numbers = []
+        for _ in range(2):  # the second message is in the channel before its `receive`
+            received.append(await other.receive(channel))
+            numbers.append(received[-1]["number"])
+        return numbers
+
+    async def broadcast() -> int:
+        watching = asyncio.ensure_future(largest_step(delivered, 2 * sockets))
+        for number in range(2):
+            await here.broadcast(group, {"type": "table", "number": number, "rows": ["x" * size_bytes]})
+        return await watching
+
+    consumers = asyncio.gather(*map(consume, names))
+    await asyncio.sleep(0)
+
+    assert here.loop.wait(broadcast) <= 500
+    assert await largest_step(received, 2 * sockets) <= receivers_max
+    assert await consumers == [[0, 1]] * sockets
+    assert len({id(each["rows"]) for each in received}) == 2 * sockets
+
+
+async def test_a_send_does_not_overtake_an_earlier_broadcast(other: Layer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("copycat.channels.DELIVERIES_PER_STEP", 1)
+    names = [await other.new_channel() for _ in range(300)]
+    await asyncio.gather(*(other.group_add("ordered", each) for each in names))
+
+    await other.group_send("ordered", {"type": "first"})
+    await other.send(names[-1], {"type": "second"})
+
+    assert await other.receive(names[-1]) == {"type": "first"}
+
+
+async def test_a_type_that_the_application_has_registered_arrives_as_that_type(tmp_path: Path) -> None:
+    layer = Layer(tmp_path, open={"serializer": Serializer().register(HTTPStatus, id=1)})
+    channel = await layer.new_channel()
+    await layer.group_add("typed", channel)
+    await layer.group_send("typed", {"type": "done", "status": HTTPStatus.OK})
+
+    assert (await layer.receive(channel))["status"] is HTTPStatus.OK
+    layer._location.copycat.close()
 
 
 def test_a_relative_location_is_refused() -> None:
