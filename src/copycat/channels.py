@@ -387,7 +387,7 @@ class Router:
     # -- queues, on the application's event loops ----------------------------------------------------------------------
 
     async def queue(self, channel: str) -> DistributedQueue[Any]:
-        """Return the queue of a channel without an owner. The first call creates it, on a thread because that blocks."""
+        """Return the queue of a channel without an owner. Creating it blocks, so a thread does that."""
         find = partial(self._location.handle, f"{QUEUES}{channel}", DistributedQueue[Any])
         queue: DistributedQueue[Any] = find() if channel in self._known_queues else await asyncio.to_thread(find)
         self._known_queues.add(channel)
@@ -498,6 +498,7 @@ class Router:
 
     async def _catch_up(self) -> None:
         """Wait until the events that have arrived are handled, so that the caller's next call cannot overtake them."""
+        await asyncio.sleep(0)  # which is enough for small groups, and cheaper
         if self._is_idle:
             return
         reached = asyncio.Event()
@@ -740,7 +741,7 @@ def owner_of(channel: str) -> str | None:
 def _check_message(message: object) -> None:
     """Raise AssertionError for the messages that other layers refuse with that error."""
     if not isinstance(message, dict):
-        raise AssertionError(f"a message must be a dict, not {type(message).__name__}")  # noqa: TRY004
+        raise AssertionError(f"a message must be a dict, not {type(message).__name__}")
     if "__asgi_channel__" in message:
         raise AssertionError("Channels reserves the key '__asgi_channel__': remove it from the message")
 

@@ -100,7 +100,7 @@ VALUES = {
     "ReturnList": ReturnList([OrderedDict(state=State.PAID)]),
     "subclasses as keys": {State.PAID: 1, Text("a"): 2, b"b": 3},
     "tuple": (1, (2, 3), [()]),
-    "namedtuple": namedtuple("Point", "x y")(1, 2),  # noqa: PYI024
+    "namedtuple": namedtuple("Point", "x y")(1, 2),
     "table": [{"id": number, "tags": ("a", "b")} for number in range(40)],
     "nested": nested(50),
 }
@@ -260,7 +260,7 @@ async def compare(redis_server, place):
         return both
 
     yield make
-    print(f"compared {sum(len(each.history) for each in made)} operations")
+    print(f"compared {sum(len(each.history) for each in made)} operations")  # noqa: T201  # for campaigns
     for each in made:
         await each.close()
 
