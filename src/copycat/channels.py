@@ -141,7 +141,7 @@ class Layer(BaseChannelLayer):
             ChannelFull: The channel is full, or the cluster has no room.
             MessageTooLarge: The message is for another process or a queue, and has more than 1 MiB.
         """
-        _check_message(message)
+        _check_message(message, dict)
         channel = self._channel_name(channel)
         here = await self._here()
         owner = owner_of(channel)
@@ -200,7 +200,7 @@ class Layer(BaseChannelLayer):
         here = await self._here()
         await here.loop.reach(here.change_group, action, group, channel)
 
-    async def group_send(self, group: str, message: Message) -> None:
+    async def group_send(self, group: str, message: Mapping[str, Any]) -> None:
         """Send a message to every channel of a group. A channel that is full misses it.
 
         Raises:
@@ -208,8 +208,7 @@ class Layer(BaseChannelLayer):
             MessageTooLarge: The message has more than 1 MiB.
         """
         group = self._group_name(group)
-        message = dict(message) if isinstance(message, Mapping) else message
-        _check_message(message)
+        _check_message(message, Mapping)
         here = await self._here()
         message = here.normalize(message)
         with _channels_errors(group):
@@ -374,9 +373,9 @@ class Router:
     def _changes(self) -> DistributedMap[tuple[str, str, str], tuple[str, str]]:
         return self._location.handle(CHANGES, DistributedMap[tuple[str, str, str], tuple[str, str]])
 
-    def normalize(self, message: Message) -> Message:
+    def normalize(self, message: Mapping[str, Any]) -> Message:
         """Return a copy of a message with the types in which it arrives."""
-        plain: Message = plain_value(message, self._is_application_type)
+        plain: Message = plain_value(dict(message), self._is_application_type)
         _tuples_to_lists(plain)
         return plain
 
@@ -457,6 +456,7 @@ class Router:
 
     async def receive(self, channel: str) -> Message:
         """Wait for the next message of a channel of this process."""
+        data = b""
         has_waited = False
         while True:
             with self._lock:
@@ -464,7 +464,7 @@ class Router:
                 box.used_at = _clock.monotonic()
                 box.is_read = True
                 if box.messages and (has_waited or not box.messages[0].is_broadcast):
-                    envelope = box.messages.popleft()
+                    data = box.messages.popleft().data
                     break
                 waiter = asyncio.get_running_loop().create_future()
                 if box.messages:
@@ -479,7 +479,7 @@ class Router:
                     box.waiters.remove(waiter)
                 raise
             has_waited = True
-        message: Message = self._serializer.decode_state(envelope.data)
+        message: Message = self._serializer.decode_state(data)
         return message
 
     # -- calls of the application, on Copycat's event loop -------------------------------------------------------------
@@ -507,9 +507,9 @@ class Router:
             reached.set()
 
         self._enqueue(notify)
-        with suppress(TimeoutError):  # after a gap, a handler may be waiting for the cluster
-            async with asyncio.timeout(self._layer.socket_timeout):
-                await reached.wait()
+        while not reached.is_set() and self.topic.session.is_connected:  # after a gap, handlers need the cluster
+            with suppress(TimeoutError):
+                await asyncio.wait_for(reached.wait(), self._layer.socket_timeout)
 
     async def change_group(self, action: str, group: str, channel: str) -> None:
         """Add any channel to a group, or discard it. `action` is "add" or "discard"."""
@@ -599,9 +599,7 @@ class Router:
     async def _sweep(self) -> None:
         """Remove expired messages and memberships, and what is left of sockets that have gone."""
         self._wakeups.forget_closed_loops()
-        with self._lock:
-            names = list(self._boxes)
-        for channel in names:
+        for channel in list(self._boxes):
             now = _clock.monotonic()
             with self._lock:
                 box = self._box(channel)
@@ -738,9 +736,9 @@ def owner_of(channel: str) -> str | None:
     return name.rpartition(".")[2] if mark else None
 
 
-def _check_message(message: object) -> None:
+def _check_message(message: Any, kind: type) -> None:
     """Raise AssertionError for the messages that other layers refuse with that error."""
-    if not isinstance(message, dict):
+    if not isinstance(message, kind):
         raise AssertionError(f"a message must be a dict, not {type(message).__name__}")
     if "__asgi_channel__" in message:
         raise AssertionError("Channels reserves the key '__asgi_channel__': remove it from the message")
