@@ -736,7 +736,7 @@ def owner_of(channel: str) -> str | None:
     return name.rpartition(".")[2] if mark else None
 
 
-def _check_message(message: Any, kind: type[Mapping[Any, Any]]) -> None:
+def _check_message(message: Any, kind: Any) -> None:
     """Raise AssertionError for the messages that other layers refuse with that error."""
     if not isinstance(message, kind):
         raise AssertionError(f"a message must be a dict, not {type(message).__name__}")

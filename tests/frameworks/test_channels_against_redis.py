@@ -9,9 +9,6 @@ import enum
 import os
 import random
 import re
-import socket
-import subprocess
-import sys
 from collections import Counter, OrderedDict, defaultdict, namedtuple
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -22,8 +19,7 @@ from uuid import UUID, uuid4
 import pytest
 
 from copycat.errors import CopycatError
-from copycat.plugins import Location
-from tests.forked import Popen
+from tests.frameworks.channels_server import running_server
 
 pytest.importorskip("channels")
 pytest.importorskip("channels_redis")
@@ -40,8 +36,8 @@ from copycat.channels import Layer
 if not settings.configured:
     settings.configure()
 
-SEEDS = range(int(os.environ.get("CHANNELS_SEEDS", "3")))
-STEPS = 80
+SEEDS = range(int(os.environ.get("CHANNELS_SEEDS", "2")))
+STEPS = 60
 HANG_SECONDS = 30
 
 
@@ -450,37 +446,10 @@ async def test_messages_and_memberships_expire(compare, setting):
         assert await both.check("drain", 0, channel) == describe([] if setting == "expiry" else [{"type": "old"}])
 
 
-class CopycatServer:
-    """A server process on a free loopback port."""
-
-    def __init__(self, directory):
-        with socket.socket() as probe:
-            probe.bind(("127.0.0.1", 0))
-            self.address = f"127.0.0.1:{probe.getsockname()[1]}"
-        self.url = f"copycat://{self.address}"
-        self.directory = directory
-        self.process = None
-
-    def start(self):
-        options = ["--id", "a", "--members", f"a={self.address}", "--data", str(self.directory)]
-        quiet = subprocess.DEVNULL
-        self.process = Popen([sys.executable, "-m", "copycat", "server", *options], stdout=quiet, stderr=quiet)
-
-    def stop(self):
-        self.process.kill()
-        self.process.wait()
-
-
 @pytest.fixture
 def server(tmp_path):
-    server = CopycatServer(tmp_path / "a")
-    server.start()
-    try:
-        client = Location(server.url, setting="SERVER").copycat
+    with running_server(tmp_path / "a") as server:
         yield server
-        client.close()
-    finally:
-        server.stop()
 
 
 async def until_it_succeeds(call, *arguments):

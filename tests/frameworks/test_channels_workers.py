@@ -10,6 +10,7 @@ from functools import partial
 
 import pytest
 
+from tests.frameworks.channels_server import running_server
 from tests.releases.released import HERE, released
 
 pytest.importorskip("channels")
@@ -59,6 +60,7 @@ def running_worker(release, location, session_timeout=60):
             process.kill()
 
 
+@pytest.mark.long
 async def test_workers_of_0_9_and_of_this_release_exchange_messages(place):
     new = Layer(str(place), socket_timeout=60)
     new_socket = await new.new_channel()
@@ -107,9 +109,10 @@ async def types_until_direct(receive):
 
 
 @pytest.mark.long
-async def test_a_worker_that_lost_its_session_keeps_its_groups_and_applies_what_it_missed(place):
-    layer = Layer(str(place), socket_timeout=60)
-    with running_worker(HERE, place, session_timeout=2) as worker:
+async def test_a_worker_that_lost_its_session_keeps_its_groups_and_applies_what_it_missed(tmp_path):
+    """A server has the data, because the paused worker could be the process that serves a shared directory."""
+    with running_server(tmp_path / "a") as server, running_worker(HERE, server.url, session_timeout=2) as worker:
+        layer = Layer(server.url, socket_timeout=60)
         socket = worker.call("new_channel")
         for group in ("kept", "discarded"):
             await layer.group_add(group, socket)

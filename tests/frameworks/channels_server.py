@@ -1,0 +1,42 @@
+"""A Copycat server on loopback, for the tests of the channel layer that restart it or pause a worker."""
+
+import socket
+import subprocess
+import sys
+from contextlib import contextmanager
+
+from copycat.plugins import Location
+from tests.forked import Popen
+
+
+class CopycatServer:
+    """A server process on a free loopback port."""
+
+    def __init__(self, directory):
+        with socket.socket() as probe:
+            probe.bind(("127.0.0.1", 0))
+            self.address = f"127.0.0.1:{probe.getsockname()[1]}"
+        self.url = f"copycat://{self.address}"
+        self.directory = directory
+        self.process = None
+
+    def start(self):
+        options = ["--id", "a", "--members", f"a={self.address}", "--data", str(self.directory)]
+        quiet = subprocess.DEVNULL
+        self.process = Popen([sys.executable, "-m", "copycat", "server", *options], stdout=quiet, stderr=quiet)
+
+    def stop(self):
+        self.process.kill()
+        self.process.wait()
+
+
+@contextmanager
+def running_server(directory):
+    """Run a server in `directory`, and close this process's connection to it at the end."""
+    server = CopycatServer(directory)
+    server.start()
+    try:
+        with Location(server.url, setting="SERVER").copycat:
+            yield server
+    finally:
+        server.stop()
