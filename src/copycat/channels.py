@@ -47,6 +47,7 @@ from copycat.plugins import (
     stored_ttl,
 )
 from copycat.util.clock import SystemClock
+from copycat.util.loop_thread import to_thread
 from copycat.util.waiting import Backoff
 
 check_framework(channels, "4.2.1")
@@ -117,7 +118,7 @@ class Layer(BaseChannelLayer):
     async def _here(self) -> "Router":
         """Return the router of this process. The first call opens the location, on a thread because that blocks."""
         if self._router is None or self._router.is_over:
-            self._router = await asyncio.to_thread(self._location.once, Router, self)
+            self._router = await to_thread(self._location.once, Router, self)
         return self._router
 
     def _channel_name(self, channel: str) -> str:
@@ -388,7 +389,7 @@ class Router:
     async def queue(self, channel: str) -> DistributedQueue[Any]:
         """Return the queue of a channel without an owner. Creating it blocks, so a thread does that."""
         find = partial(self._location.handle, f"{QUEUES}{channel}", DistributedQueue[Any])
-        queue: DistributedQueue[Any] = find() if channel in self._known_queues else await asyncio.to_thread(find)
+        queue: DistributedQueue[Any] = find() if channel in self._known_queues else await to_thread(find)
         self._known_queues.add(channel)
         return queue
 

@@ -63,6 +63,7 @@ def app(place: Location) -> Iterator[Any]:
         assert worker.consumer.task_consumer.channel._pool.room == 1
         yield app
     celery.signals.setup_logging.disconnect(keep_logging)
+    copycat_celery.role._roles.clear()  # the test worker of Celery ends without `worker_shutdown`
 
 
 def test_who_waits_for_a_task_has_its_result(app: Any) -> None:

@@ -146,7 +146,7 @@ CALLS: dict[str, tuple[Callable[[Shop], Any], Any, Any]] = {
     "a large set": (lambda shop: shop.cache.set_many({"large": LARGE}), ["large"], ["large"]),
     "keys": (lambda shop: shop.cache.keys("ol?"), [], ["old"]),
     "ttl": (lambda shop: shop.cache.ttl("old"), 0, None),
-    "delete_pattern": (lambda shop: shop.cache.delete_pattern("none*"), 0, 0),
+    "delete_pattern": (lambda shop: shop.cache.delete_pattern("none*"), CopycatError, 0),
     "lock": (lambda shop: shop.cache.lock("report", timeout=0.001).acquire(), CopycatError, CopycatError),
     "fixed": (_hit(limits.strategies.FixedWindowRateLimiter), CopycatError, CopycatError),
     "moving": (_hit(limits.strategies.MovingWindowRateLimiter), CopycatError, CopycatError),
@@ -181,6 +181,7 @@ def shop(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
         shop.stop()
         shop.start()  # all is well at once
         shop.wait_for(lambda: shop.cache.add("back", 1) or shop.cache.get("back"))
+        shop.wait_for(lambda: shop.cache.keys("back"))  # removes stale entries, or a thread would keep trying
         for name in ("delay", "lock"):
             shop.wait_for(partial(shop.succeeds, CALLS[name][0]))
         shop.place.copycat.close()

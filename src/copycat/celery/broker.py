@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
 from queue import Empty
-from time import monotonic
 from typing import Any, Final
 
 from billiard.exceptions import WorkerLostError
@@ -41,6 +40,7 @@ from copycat.errors import (
     TransportError,
 )
 from copycat.plugins import PATIENCE_SECONDS, Location, key_text
+from copycat.util.clock import monotonic
 from copycat.util.loop_thread import Mailbox
 
 __all__ = ["SCHEME", "CopycatChannel", "CopycatTransport", "PartMap", "TooLargeToStoreError", "parts_path", "refusing"]

@@ -14,7 +14,7 @@ from contextvars import ContextVar
 from functools import partial, wraps
 from math import inf
 from threading import Event
-from time import monotonic, sleep
+from time import sleep
 from typing import Any, Final, TypeVar
 
 from celery.backends.base import KeyValueStoreBackend
@@ -49,6 +49,7 @@ from copycat.plugins import (
     stored_key,
     stored_ttl,
 )
+from copycat.util.clock import monotonic
 
 RESULTS: Final = "celery/results"
 SETTING: Final = "result_backend"

@@ -9,7 +9,6 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from math import inf
-from time import monotonic
 from typing import Any, Final
 from uuid import uuid4
 
@@ -18,6 +17,7 @@ from copycat.blocking import DistributedMap, DistributedTopic
 from copycat.celery.messages import Message
 from copycat.errors import CopycatError
 from copycat.plugins import Location, in_time, stored_key
+from copycat.util.clock import monotonic
 
 BINDINGS: Final = "celery/bindings"
 TYPES: Final = "celery/exchanges"

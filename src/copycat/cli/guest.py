@@ -14,8 +14,8 @@ from copycat.io.transport.transport import Accept, Connection, FrameHandler, Ser
 from copycat.io.transport.unix import UnixTransport
 from copycat.opening import open
 from copycat.raft.protocol.members import ALONE, Member
-from copycat.shared.files import SOCKET_FILE, read_notes
-from copycat.shared.holder import DOOR, SHARED_ON
+from copycat.shared.files import SHARED_ON, SOCKET_FILE, read_notes
+from copycat.shared.holder import DOOR
 from copycat.util.address import Address
 
 

@@ -2,7 +2,6 @@
 at a time."""
 
 import os
-import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import partial
@@ -17,6 +16,7 @@ from django.core.management.base import BaseCommand, OutputWrapper
 from copycat.blocking import DistributedLock
 from copycat.errors import ConfigurationError, LockTimeoutError, NoAnswerError
 from copycat.plugins import PATIENCE_SECONDS, Location
+from copycat.util.clock import monotonic
 
 SETTING: Final = "COPYCAT"
 BACKEND: Final = "copycat.django.Cache"
@@ -149,8 +149,8 @@ class LockedCommand(BaseCommand):
             try:
                 return stack.enter_context(lock.hold(timeout=wait))
             except NoAnswerError:  # the lock may be free: wait through a restart
-                deadline = deadline or time.monotonic() + RESTART_SECONDS
-                if time.monotonic() >= deadline:
+                deadline = deadline or monotonic() + RESTART_SECONDS
+                if monotonic() >= deadline:
                     raise
                 wait = 0
             except LockTimeoutError:

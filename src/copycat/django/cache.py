@@ -13,7 +13,6 @@ A large value is several entries, its `Parts`, and its key holds a reference to 
 parts with the reference.
 """
 
-import asyncio
 import pickle
 import re
 import time
@@ -50,6 +49,7 @@ from copycat.plugins import (
     stored_key,
     stored_ttl,
 )
+from copycat.util.loop_thread import to_thread
 
 T = TypeVar("T")
 
@@ -139,7 +139,7 @@ class Cache(BaseCache):
         return (loop.call if is_plain and not self._has_copy else loop.wait)(operation, entries, *arguments)
 
     async def _acall(self, operation: Operation, *arguments: Any, keys: Sequence[str] = ()) -> Any:
-        entries = self._entries() if self._location.is_open else await asyncio.to_thread(self._entries)
+        entries = self._entries() if self._location.is_open else await to_thread(self._entries)
         loop = self._location.loop
         if self._stale.has_any(keys):
             await loop.reach(self._stale.remove, entries, keys)
@@ -426,7 +426,7 @@ class Cache(BaseCache):
         if _is_counter(delta):
             with suppress(ApplicationError):
                 return _counted(key, await self._reach(None, self._incr, name, int(delta), False, keys=(name,)))
-        return await asyncio.to_thread(self._add_in_process, key, name, delta)
+        return await to_thread(self._add_in_process, key, name, delta)
 
     def _add_in_process(self, key: Any, name: str, delta: Any) -> int:
         """Add numbers that the cluster cannot add, such as floats. As in django-redis, this is not atomic."""

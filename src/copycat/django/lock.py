@@ -26,6 +26,7 @@ from copycat.errors import (
     Outcome,
 )
 from copycat.plugins import TROUBLE, Location, Loop, stored_key, stored_ttl
+from copycat.util.clock import monotonic
 
 T = TypeVar("T")
 
@@ -109,11 +110,11 @@ class CacheLock:
         return self._acquire(pause, seconds, _stored_token(token) if token else None, is_scoped=False)
 
     def _acquire(self, pause: float, seconds: float | None, token: str | None, *, is_scoped: bool) -> bool:
-        deadline = inf if seconds is None else time.monotonic() + seconds
+        deadline = inf if seconds is None else monotonic() + seconds
         acquisition = _Acquisition(self._location.loop, self.name, token, self.timeout)
         try:
             while True:
-                began = time.monotonic()
+                began = monotonic()
                 if acquisition.insert(self._locks):
                     break
                 if not self._wait_until_free(pause, deadline):
@@ -130,7 +131,7 @@ class CacheLock:
 
     def _wait_until_free(self, pause: float, deadline: float) -> bool:
         """Poll with queries, which cost no write. Returns False at the deadline."""
-        while (rest := deadline - time.monotonic()) > 0:
+        while (rest := deadline - monotonic()) > 0:
             time.sleep(min(pause, rest))
             if not self.locked():
                 return True
@@ -171,7 +172,7 @@ class CacheLock:
         if self.timeout is None:
             raise ConfigurationError(f"the lock {self.name!r} has no timeout that could be extended")
         token = self._token()
-        now = time.monotonic()
+        now = monotonic()
         rest = 0 if replace_ttl else max(0, getattr(self.local, "until", now) - now)
         seconds = stored_ttl(rest + _checked("additional_time", additional_time))
         if seconds == 0:  # redis-py leaves the expiry as it is

@@ -43,7 +43,7 @@ def import_all(modules: Sequence[str], optional: Sequence[str] = ()) -> None:
     for name in modules:
         import_module(name)
     for name in optional:
-        with suppress(ImportError):
+        with suppress(ImportError, RuntimeError):  # uvloop cannot be imported once the main thread has ended
             import_module(name)
 
 
@@ -130,6 +130,9 @@ def _built(deferred: DeferredObject) -> Any:
     if type(deferred) is DeferredObject:
         real = deferred._build()
         # The two share their attributes, because the constructor has handed out bound methods of `real`.
-        object.__setattr__(deferred, "__dict__", vars(real))
+        # It is a new dict: Python 3.13.0 corrupts memory if two objects share one whose values are stored in an object.
+        shared = {name: value for name, value in vars(real).items()}  # noqa: C416
+        object.__setattr__(real, "__dict__", shared)
+        object.__setattr__(deferred, "__dict__", shared)
         vars(object)["__class__"].__set__(deferred, type(real))
     return deferred

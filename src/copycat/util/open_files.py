@@ -363,11 +363,33 @@ def give_by_name(name: str, directory: int, owner: Owner) -> None:
     file = os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
     try:
         there = os.fstat(file)
-        if there.st_nlink == 1 and (stat.S_ISSOCK(there.st_mode) or stat.S_ISREG(there.st_mode)):
+        if there.st_nlink != 1 or not (stat.S_ISSOCK(there.st_mode) or stat.S_ISREG(there.st_mode)):
+            return
+        if os.path.exists(f"/proc/self/fd/{file}"):
             os.chown(f"/proc/self/fd/{file}", owner.user, owner.group)
             os.chmod(f"/proc/self/fd/{file}", mode)
+        else:
+            _give_without_proc(name, directory, there, owner, mode)
     finally:
         os.close(file)
+
+
+def _give_without_proc(name: str, directory: int, there: os.stat_result, owner: Owner, mode: int) -> None:
+    """Change the file through a second name in a private directory, where no other user can replace it by a link."""
+    private = f"copycat-new-{os.urandom(8).hex()}"
+    with contextlib.ExitStack() as undo:
+        os.mkdir(private, 0o700, dir_fd=directory)
+        undo.callback(os.rmdir, private, dir_fd=directory)
+        inside = os.open(private, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
+        undo.callback(os.close, inside)
+        made = os.fstat(inside)
+        if made.st_uid != os.geteuid() or made.st_mode & 0o077:
+            raise PermissionError(f"{private} was replaced by a directory that others can change")
+        os.link(name, name, src_dir_fd=directory, dst_dir_fd=inside, follow_symlinks=False)
+        undo.callback(os.unlink, name, dir_fd=inside)
+        if os.path.samestat(os.stat(name, dir_fd=inside, follow_symlinks=False), there):
+            os.chown(name, owner.user, owner.group, dir_fd=inside)
+            os.chmod(name, mode, dir_fd=inside)
 
 
 def make_room(count: int) -> None:

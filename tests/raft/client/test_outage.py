@@ -133,10 +133,15 @@ async def test_a_refused_write_leaves_reads_removals_and_later_writes_alone() ->
         client = await cluster.client()
         refused = {b"put"}
         refuse_writes(cluster, refused)
-        await failure(say(client, "put", timeout=FAST), OverloadedError, "disk is full")
+        began = now()
+        calls = [say(client, "put", timeout=FAST) for _ in range(20)]
+        calls += [ask(client, timeout=FAST), say(client, "remove", timeout=FAST)]
+        *puts, read, removal = await asyncio.gather(*calls, return_exceptions=True)
+        assert {type(each) for each in puts} == {OverloadedError}
+        assert isinstance(read, int)
+        assert isinstance(removal, int)
+        assert now() - began < AT_ONCE
 
-        assert await ask(client, timeout=FAST) == 0
-        await say(client, "remove", timeout=FAST)
         await failure(say(client, "put", timeout=FAST), OverloadedError, "disk is full")
         await asyncio.sleep(60)
         refused.clear()

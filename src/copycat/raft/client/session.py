@@ -7,8 +7,8 @@ notice of a leader, everything unanswered is sent again, oldest first, after a k
 connection.
 
 A command that is in no batch yet has no number and was never sent, so it can be withdrawn with certainty. A leader
-without space refuses commands until it has some. If no copy of a refused batch can be left anywhere, the batch is taken
-apart again.
+without space refuses commands until it has some. A refused batch counts as unsent again once no copy of it can take
+effect: at once if it was sent only once, and otherwise when no-ops have been executed under its sequence numbers.
 
 A session that may have expired is `suspect`: commands are held back until a keep-alive confirms it. If it has ended,
 those that were called since the suspicion began move to the next session. They were never sent, so that is safe.
@@ -69,6 +69,7 @@ from copycat.raft.protocol.wire import (
     HEADER_UNREGISTER,
     KEPT_ALIVE,
     KEPT_SESSION,
+    NO_RESOURCE,
     LeaderNotice,
     Reason,
     Tag,
@@ -104,9 +105,9 @@ class ClientSession:
     __slots__ = (
         "_backoff", "_bytes_max", "_count_max", "_floor", "_in_flight", "_in_flight_bytes", "_is_awaited", "_movable",
         "_moves_commands", "_name", "_new_nonce", "_nonce", "_operations", "_outbox", "_registering_at", "_resend_from",
-        "_retry_at", "_secret", "_suspected_at", "_timeout_ms", "_tokens", "ack", "before_commands", "events", "id",
-        "is_bound", "is_leaving", "is_lent", "is_ready", "is_suspect", "keep_alive", "last_sent", "notice", "obstacle",
-        "queries",
+        "_retry_at", "_secret", "_skipped", "_suspected_at", "_timeout_ms", "_tokens", "ack", "before_commands",
+        "events", "gives_way", "id", "is_bound", "is_leaving", "is_lent", "is_ready", "is_suspect", "keep_alive",
+        "last_sent", "notice", "obstacle", "queries",
     )  # fmt: skip
 
     def __init__(
@@ -133,6 +134,7 @@ class ClientSession:
         self._moves_commands = False
         self._movable = 0  # so many of the unsent commands, at their end, move to the next session
         self.obstacle = ""  # why a leader refused commands, until one is executed
+        self.gives_way: Callable[[Token], bool] = lambda _: False  # whether a command stops waiting for disk space
         self.queries = Queries(Backoff(RETRY_SECONDS_MIN, RETRY_SECONDS_MAX, random=random), bytes_max)
         self.keep_alive = KeepAlive(timeout_ms / 1000)
         self.events = EventInbox()
@@ -146,6 +148,7 @@ class ClientSession:
         self._bytes_max = bytes_max
         self._in_flight: deque[Batch] = deque()
         self._in_flight_bytes = 0
+        self._skipped: list[Batch] = []  # replaced by no-ops; they wait for the outcome of those in flight
         self._count_max = BATCH_COUNT_FIRST
         self._operations: list[bytes] = []  # called and not sent, with their tokens
         self._tokens: list[Token] = []
@@ -254,11 +257,6 @@ class ClientSession:
         """Whether a keep-alive may wait for a moment."""
         is_urgent = self._is_awaited or self.is_suspect
         return self.is_bound and not is_urgent and self.keep_alive.timeout >= PATIENT_SECONDS
-
-    @property
-    def awaits_confirmation(self) -> bool:
-        """Whether commands wait only for a server to confirm this session, or to begin the next."""
-        return self.is_ready and bool(self._operations) and (self.is_suspect or not self.id)
 
     @property
     def is_waiting(self) -> bool:
@@ -438,7 +436,7 @@ class ClientSession:
         Each waits for the events that came before it (protocol §6).
         """
         released: list[SessionReport] = []
-        in_flight, events = self._in_flight, self.events
+        in_flight, events, obstacle = self._in_flight, self.events, self.obstacle
         while in_flight and (results := (batch := in_flight[0]).results) is not None:
             if batch.event_index > events.index and events.wait_for(batch.event_index, now):
                 break
@@ -448,11 +446,34 @@ class ClientSession:
             if batch.index > self._floor:
                 self._floor = batch.index
             self.keep_alive.confirm(batch.sent_at)
-            self.obstacle = ""
-            released.append(_given_up(batch) if batch.given_up else Resolved(batch.tokens, results, True, batch.index))
+            if batch.given_up:
+                self._skipped.append(batch)
+                continue
+            if self._skipped:  # they cannot be executed in the order of calls any more
+                released += map(_given_up, self._skipped)
+                self._skipped = []
+            if not (obstacle and in_flight and in_flight[-1].given_up):  # else new commands would overtake it
+                self.obstacle = ""
+            released.append(Resolved(batch.tokens, results, True, batch.index))
         if released:
             self._backoff.reset()
+        if obstacle:
+            self._requeue_skipped()
+            released += self._release_queries(now)
         return released
+
+    def _requeue_skipped(self) -> None:
+        """Count skipped commands as unsent, once it is certain that no later command was executed."""
+        if self._skipped and not self._in_flight:
+            skipped, self._skipped = self._skipped, []
+            self.queries.renumbered(skipped[0].first, self.last_sent + 1 - skipped[0].first)
+            for batch in reversed(skipped):
+                self._requeue(batch)
+            self._retry_at = inf
+
+    def _requeue(self, batch: Batch) -> None:
+        self._operations = batch.operations() + self._operations
+        self._tokens = batch.tokens + self._tokens
 
     def _on_rejected(self, frame: bytes, now: float) -> list[SessionReport]:
         _, session, sequence, number = unpack(HEADER_REJECTED, frame)
@@ -465,10 +486,8 @@ class ClientSession:
             return self.end(detail or UNKNOWN_SESSION)
         elif reason in (Reason.TOO_LARGE, Reason.MALFORMED) and not self._is_given_up(sequence):
             return self.end(detail, refused_from=sequence, reason=reason)
-        elif reason is Reason.NO_SPACE:
-            self._put_back(sequence, detail, now)
-        elif reason is Reason.NO_MEMORY:
-            return self._give_up(sequence, detail, now)
+        elif reason in (Reason.NO_SPACE, Reason.NO_MEMORY):
+            return self._on_no_room(sequence, detail, now, may_wait=reason is Reason.NO_SPACE)
         elif reason is Reason.GAP and self._resend_from != sequence:
             self._resend_from = sequence
             self._send_batches_again()
@@ -480,19 +499,26 @@ class ClientSession:
 
     def _put_back(self, first: int, why: str, now: float) -> None:
         """This batch was refused. If that was its only copy, it is as if it had never left; likewise those after it,
-        when each has been refused, because the numbers of commands have no gap. Else it is sent again, later."""
+        when each has been refused, because the numbers of commands have no gap.
+
+        Otherwise another copy may still be executed. No-ops, which a leader accepts, are then sent under the numbers of
+        all batches in flight. Whichever is executed first counts.
+        """
         self.obstacle = why
         refused = self._batch_at(first)
         if refused is not None and refused.copies == 1:
             refused.is_refused = True
         else:
             self._resend_from = first
+            unanswered = [batch for batch in self._in_flight if batch.results is None]
+            if unanswered and unanswered[0] is refused:  # later ones are refused for its sake, whatever they hold
+                self._in_flight_bytes -= sum(batch.give_up(why) for batch in unanswered)
         while self._in_flight and self._in_flight[-1].is_refused:
             batch = self._in_flight.pop()
             self._in_flight_bytes -= len(batch.frame)
             self.last_sent = batch.first - 1
-            self._operations = batch.operations() + self._operations
-            self._tokens = batch.tokens + self._tokens
+            self._requeue(batch)
+        self._requeue_skipped()
         if self._retry_at == inf:
             self._retry_at = now + self._backoff.next_delay()
 
@@ -501,19 +527,12 @@ class ClientSession:
         batch = self._batch_at(first)
         return batch is not None and bool(batch.given_up)
 
-    def _give_up(self, first: int, why: str, now: float) -> list[SessionReport]:
-        """There is no memory for this batch, and one behind it may free some: so a command that was alone fails, and
-        several are sent one by one, without a pause.
-
-        Another copy of it may still arrive somewhere. Whichever is executed first counts, so commands that do nothing
-        are sent in its place, and these are let in.
-        """
-        was_alone = len(self._in_flight) == 1 and self.last_sent == first
+    def _on_no_room(self, first: int, why: str, now: float, *, may_wait: bool) -> list[SessionReport]:
+        """Handle a batch that found no room. Unless its first command waits for disk space, a later one may free some:
+        so a command that was alone fails, and several are sent one by one, without a pause."""
+        was_alone = len(self._in_flight) == 1 and self.last_sent == first and not self._skipped
         self._put_back(first, why, now)
-        refused = self._batch_at(first)
-        if refused is not None and refused.results is None and not refused.is_refused and self._is_next(refused):
-            self._in_flight_bytes -= refused.give_up(why)
-        if self._in_flight:
+        if self._in_flight or (may_wait and not (self._tokens and self.gives_way(self._tokens[0]))):
             return []
         self._retry_at = inf
         if not was_alone:
@@ -521,10 +540,6 @@ class ClientSession:
         del self._operations[0]
         self.queries.withdrawn([first])
         return [CommandsRefused([self._tokens.pop(0)], why)]
-
-    def _is_next(self, batch: Batch) -> bool:
-        """Whether all before it are done. Until then a server refuses it for their sake, and not for what is in it."""
-        return next(each for each in self._in_flight if each.results is None) is batch
 
     def _on_kept(self, frame: bytes, now: float) -> list[SessionReport]:
         _, count = unpack(HEADER_KEPT, frame)
@@ -563,8 +578,13 @@ class ClientSession:
         return [*self._release_queries(now)]
 
     def _release_queries(self, now: float) -> list[Resolved]:
-        released, self._floor = self.queries.release(self._floor, self.events, now)
+        held_from = self._first_given_up() if self.obstacle else inf
+        released, self._floor = self.queries.release(self._floor, self.events, now, held_from)
         return released
+
+    def _first_given_up(self) -> float:
+        """Return the first sequence number that a no-op may take, or has taken; infinity for none."""
+        return next((batch.first for batch in chain(self._skipped, self._in_flight) if batch.given_up), inf)
 
     def _on_query_refused(self, frame: bytes, now: float) -> list[SessionReport]:
         _, request, number = unpack(HEADER_QUERY_REFUSED, frame)
@@ -589,7 +609,8 @@ class ClientSession:
         """
         ended = SessionOver(why=why, sent=[], unsent=[], refused=[], reason=reason)
         outcomes: list[SessionReport] = []
-        for batch in self._in_flight:
+        self.queries.renumbered(self._first_given_up(), 0)  # no later answer might come to release those held back
+        for batch in chain(self._skipped, self._in_flight):
             if batch.results is not None:
                 self._floor = max(self._floor, batch.index)
                 resolved = Resolved(batch.tokens, batch.results, True, batch.index)
@@ -623,6 +644,7 @@ class ClientSession:
         self._registering_at = inf
         self._retry_at = inf
         self._in_flight.clear()
+        self._skipped = []
         self._in_flight_bytes = 0
         self._end_suspicion()
         self.queries.forget_sequences()
@@ -632,7 +654,7 @@ class ClientSession:
 
     def sent(self) -> Iterator[list[Token]]:
         """The tokens of each batch in flight. A token may be exchanged in its place for another."""
-        return (batch.tokens for batch in self._in_flight)
+        return (batch.tokens for batch in chain(self._skipped, self._in_flight))
 
     @property
     def unsent(self) -> list[Token]:
@@ -648,6 +670,8 @@ class ClientSession:
         kept = [not is_withdrawn(token) for token in self._tokens]
         self._movable = sum(kept[len(kept) - self._movable :])
         first = self.last_sent + 1
+        if self.obstacle and kept and not kept[0] and not self._in_flight:
+            self._retry_at = inf  # the pause was for the refused command, and the next one may be a removal
         self.queries.withdrawn([first + at for at, is_kept in enumerate(kept) if not is_kept])
         self._operations = [each for each, is_kept in zip(self._operations, kept, strict=True) if is_kept]
         self._tokens = [each for each, is_kept in zip(self._tokens, kept, strict=True) if is_kept]
@@ -690,7 +714,10 @@ def _given_up(batch: Batch) -> CommandsRefused:
 
 
 def _has_not_happened(result: object) -> bool:
-    return isinstance(result, OperationFailure) and result.outcome is Outcome.NOT_APPLIED
+    if not isinstance(result, OperationFailure):
+        return False
+    # At level 1 a failure has no outcome, and only its message identifies a no-op.
+    return result.outcome is Outcome.NOT_APPLIED or f"no resource {NO_RESOURCE}" in result.message
 
 
 def _reason(number: int) -> Reason:
