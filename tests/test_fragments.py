@@ -3,6 +3,7 @@
 import asyncio
 import runpy
 import sqlite3
+import weakref
 from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
@@ -50,7 +51,7 @@ class User(Order):
 
 
 IMPORTED: Final = (
-    *(Any, Iterable, asyncio, dataclass, pytest, sqlite3),
+    *(Any, Iterable, asyncio, dataclass, pytest, sqlite3, weakref),
     *(DistributedMap, Model, Operation, copycat),
 )
 """What pages import before, or leave to their readers."""
