@@ -30,6 +30,7 @@ from copycat.errors import (
 )
 from copycat.resource import ConsistencyLevel
 from tests.resource.machines import Counter, CounterMachine
+from tests.threads import NewThreads
 
 
 @pytest.fixture
@@ -61,8 +62,10 @@ def test_what_one_wrote_the_next_finds_and_the_directory_is_free_at_once(tmp_pat
             assert users.put("ann", 0 if expected is None else expected + 1) == expected
 
 
-def test_one_thread_runs_client_and_replica(cc: blocking.Copycat) -> None:
-    names = [thread.name for thread in threading.enumerate()]
+def test_one_thread_runs_client_and_replica(tmp_path: Path) -> None:
+    threads = NewThreads()
+    with blocking.open(tmp_path):
+        names = threads.names()
 
     assert "copycat-blocking" in names
     assert "copycat-node-1" not in names
@@ -103,9 +106,10 @@ def test_a_class_that_is_to_be_awaited_is_refused_with_the_name_of_the_other(cc:
 
 
 def test_arguments_that_do_not_go_together_are_refused_and_leave_nothing_open() -> None:
+    threads = NewThreads()
     with pytest.raises(ConfigurationError, match="id= and members= go together"):
         blocking.open("data", id="a")
-    assert "copycat-blocking" not in [thread.name for thread in threading.enumerate()]
+    assert "copycat-blocking" not in threads.names()
 
 
 # -- resources ---------------------------------------------------------------------------------------------------------

@@ -1,7 +1,6 @@
 """Whatever a thread waits for, Ctrl-C ends the wait, and nothing is held for a thread that has gone."""
 
 import asyncio
-import threading
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -14,6 +13,7 @@ from copycat.blocking import DistributedGroup, DistributedLeaderElection, Distri
 from copycat.errors import NoLeaderError
 from copycat.io.transport import LocalTransport
 from tests.blocking.interrupts import interrupted, interrupted_at
+from tests.threads import NewThreads
 
 
 def hold(cc: blocking.Copycat) -> None:
@@ -135,9 +135,10 @@ def test_ctrl_c_at_any_line_leaves_no_member_behind(cc: blocking.Copycat) -> Non
 
 
 def test_ctrl_c_ends_an_opening_that_waits_for_a_leader_and_leaves_nothing_open(tmp_path: Path) -> None:
+    threads = NewThreads()
     with interrupted():
         blocking.open(tmp_path, id="a", members="a=127.0.0.1:1,b=127.0.0.1:2", transport=LocalTransport())
 
-    assert "copycat-blocking" not in [thread.name for thread in threading.enumerate()]
+    assert "copycat-blocking" not in threads.names()
     with pytest.raises(NoLeaderError):  # for the directory is free
         blocking.open(tmp_path, id="a", members="a=127.0.0.1:1,b=127.0.0.1:2", transport=LocalTransport(), timeout=0.1)

@@ -32,8 +32,9 @@ def test_the_page_shows_a_cluster_and_why_it_has_no_leader_before() -> None:
         first_line(server)
         assert copycat("put", "users", "ann", "41", "--members", member).returncode == 0
         assert json.loads(read(url, "cluster.json"))["leader"] == "a"
-        with pytest.raises(HTTPError, match="403"):
+        with pytest.raises(HTTPError, match="403") as refusal:
             read(url, "cluster.json", Host="elsewhere.example")
+        refusal.value.close()
         console.send_signal(signal.SIGINT)
         assert console.wait(150) == 0
     finally:

@@ -203,7 +203,8 @@ def answers(url: str) -> int:
         with urlopen(url, timeout=5) as answer:
             return int(answer.status)
     except HTTPError as error:
-        return error.code
+        with error:
+            return error.code
     except OSError:
         return 0
 

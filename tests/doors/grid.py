@@ -10,6 +10,7 @@ behind, comes from `behind`.
 import asyncio
 import json
 import os
+import select
 import ssl
 import sys
 import tempfile
@@ -180,6 +181,21 @@ class User:
         self.stream = self.watch.getresponse()
         self.stream.readline()
 
+    async def wait_until_watching(self, shared: DistributedMap[str, int]) -> None:
+        """Write until `copycat watch` prints a change, or exits because it was refused."""
+        while not select.select([self.watching.stdout], [], [], 0)[0]:
+            await shared.put("k", 0)
+            await shared.put("k", 1)
+            await asyncio.sleep(0.05)
+
+    def skip_output(self, until: bytes) -> None:
+        """Discard the output of `copycat watch` up to the line that contains `until`."""
+        output = b""
+        while not (until in output and output.endswith(b"\n")) and (
+            more := os.read(self.watching.stdout.fileno(), 4096)
+        ):
+            output += more
+
     @property
     def _environment(self) -> dict[str, str]:
         return {**os.environ, "COPYCAT_MEMBERS": self.servers.members, "COPYCAT_TLS": self.file}
@@ -336,6 +352,13 @@ async def look(folder: Path) -> Found:
         for each in users.values():
             await each.open()
             ends.push_async_callback(each.close)
+        # A watcher that starts late would be refused by a quota, or would miss the event that it is to show.
+        shared = await admin.get("team/map", DistributedMap[str, int])
+        for each in users.values():
+            await each.wait_until_watching(shared)
+        await shared.put("k", 987_654_321)
+        for each in users.values():
+            await asyncio.to_thread(each.skip_output, b"987654321")
         await _bring_about(servers, admin, users)
 
         found: Found = {}

@@ -3,7 +3,6 @@
 import asyncio
 import fcntl
 import os
-import threading
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from pathlib import Path
@@ -18,6 +17,7 @@ from copycat.io.transport.local import LocalTransport
 from copycat.raft.server.server import RaftServer
 from tests.io.transport.support import wait_until
 from tests.raft.server.cluster import Notebook
+from tests.threads import NewThreads
 
 Opener = Callable[[Path], AbstractAsyncContextManager[Any]]
 
@@ -117,10 +117,11 @@ def test_a_local_file_system_needs_no_wait_and_no_thread(tmp_path: Path, monkeyp
     monkeypatch.setattr(locks, "doubtful_file_system", lambda _path: None)
     monkeypatch.setattr(locks, "CHECK_SECONDS", 3600)
     storage = Storage(tmp_path)
+    threads = NewThreads()
 
     storage.lock()
 
-    assert "copycat-lock" not in [thread.name for thread in threading.enumerate()]
+    assert "copycat-lock" not in threads.names()
     storage.close()
 
 
