@@ -163,7 +163,7 @@ class Clock:
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
     clock.now = monotonic()  # layers of earlier tests still sweep
-    monkeypatch.setattr("copycat.channels._clock", clock)
+    monkeypatch.setattr("copycat.channels.router._clock", clock)
     return clock
 
 
@@ -377,7 +377,7 @@ async def test_a_broadcast_is_spread_over_iterations_of_both_loops(
 
 
 async def test_a_send_does_not_overtake_an_earlier_broadcast(other: Layer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("copycat.channels.DELIVERIES_PER_STEP", 1)
+    monkeypatch.setattr("copycat.channels.router.DELIVERIES_PER_STEP", 1)
     names = [await other.new_channel() for _ in range(300)]
     await asyncio.gather(*(other.group_add("ordered", each) for each in names))
 

@@ -103,7 +103,7 @@ def test_a_framework_that_is_too_old_is_refused_by_its_name(name: str) -> None:
 def test_a_plug_in_uses_only_what_is_public(name: str) -> None:
     """So a plug-in for another framework can do what these do."""
     public = {"copycat", f"copycat.{name}", *MODULES}
-    for path in [FOLDER / f"{name}.py"] if name in ("channels", "limits") else (FOLDER / name).glob("*.py"):
+    for path in [FOLDER / f"{name}.py"] if name == "limits" else (FOLDER / name).glob("*.py"):
         for node in ast.walk(ast.parse(path.read_text())):
             match node:
                 case ast.ImportFrom(module=str(module), names=names) if module.startswith("copycat"):

@@ -1,6 +1,4 @@
-"""A channel layer for Django Channels.
-
-    CHANNEL_LAYERS = {"default": {"BACKEND": "copycat.channels.Layer", "CONFIG": {"location": BASE_DIR / "data"}}}
+"""The channels of one process, and its link to the other processes.
 
 The name of a socket's channel contains the id of its owner, the process that has the socket. The owner keeps the
 channel's messages and memberships in memory. Processes talk over one topic, whose keys are groups and owners, so each
@@ -10,47 +8,33 @@ memberships are in a map, of which each process has a copy.
 Processes of earlier releases use the same resources during an upgrade, so paths, keys and messages keep their form.
 """
 
-import copycat  # noqa: F401  # first: see there what happens if a file of this folder is run
-
-# isort: split
-
 import asyncio
 import logging
 import threading
-from collections import deque
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import Future
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from math import inf
-from os import PathLike
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 from uuid import uuid4
 from weakref import ref
 
-import channels
-from channels.exceptions import ChannelFull, MessageTooLarge
-from channels.layers import BaseChannelLayer
-
+from copycat.channels.boxes import RECEIVED_BYTES_PER_STEP, RECEIVERS_PER_STEP, ChannelBox, Envelope, Wakeups
 from copycat.collections import DistributedMap, MapChange
 from copycat.coordination import DistributedQueue, DistributedTopic
-from copycat.errors import LostError, OverloadedError, QueueFullError, TooLargeError
+from copycat.errors import LostError, QueueFullError
 from copycat.io.serializer import Serializer
 from copycat.plugins import (
-    PATIENCE_SECONDS,
     TROUBLE,
     Location,
-    check_framework,
     in_time,
-    key_text,
     plain_value,
     stored_ttl,
 )
 from copycat.util.clock import SystemClock
 from copycat.util.loop_thread import to_thread
 from copycat.util.waiting import Backoff
-
-check_framework(channels, "4.2.1")
 
 _log = logging.getLogger(__name__)
 _clock = SystemClock()
@@ -75,188 +59,19 @@ DELIVERIES_PER_STEP: Final = 500
 """The work of one iteration of Copycat's event loop: about a millisecond."""
 BYTES_PER_DELIVERY: Final = 16
 """Encoding this many bytes takes about as long as one delivery."""
-RECEIVERS_PER_STEP: Final = 64
-RECEIVED_BYTES_PER_STEP: Final = 256 << 10
-"""The receivers of broadcasts that resume in one iteration of the application's event loop, and what they decode."""
 SWEEP_SECONDS_MIN: Final = 0.05
 SWEEP_SECONDS_MAX: Final = 60.0
 
 
-class Layer(BaseChannelLayer):
-    """A channel layer on a directory or on servers.
+class Settings(Protocol):
+    """What a router reads from its layer."""
 
-    Args:
-        location: A directory, or the URL of servers.
-        open: Further arguments of `copycat.open`.
-        expiry: The seconds after which an unread message is removed.
-        capacity: The number of messages that a channel holds.
-        channel_capacity: The capacity of some channels, by pattern.
-        group_expiry: The seconds after its last `group_add` at which a channel leaves that group.
-        socket_timeout: The seconds that calls wait for an unreachable cluster. `receive` waits without a limit.
-    """
+    expiry: float
+    group_expiry: float
+    socket_timeout: float
 
-    extensions = ["groups", "flush"]  # noqa: RUF012  # Channels specifies a list
-
-    def __init__(
-        self,
-        location: str | PathLike[str],
-        *,
-        open: Mapping[str, Any] | None = None,
-        expiry: float = 60,
-        capacity: int = 100,
-        channel_capacity: Mapping[Any, int] | None = None,
-        group_expiry: float = 86400,
-        socket_timeout: float = PATIENCE_SECONDS,
-    ) -> None:
-        super().__init__(expiry=expiry, capacity=capacity)
-        self.channel_capacity = self.compile_capacities(channel_capacity or {})
-        self.group_expiry = group_expiry
-        self.socket_timeout = socket_timeout
-        self._location = Location(location, open, setting='"location" in CHANNEL_LAYERS', patience=socket_timeout)
-        self._router: Router | None = None
-
-    async def _here(self) -> "Router":
-        """Return the router of this process. The first call opens the location, on a thread because that blocks."""
-        if self._router is None or self._router.is_over:
-            self._router = await to_thread(self._location.once, Router, self)
-        return self._router
-
-    def _channel_name(self, channel: str) -> str:
-        self.require_valid_channel_name(channel)
-        return key_text(channel)
-
-    def _group_name(self, group: str) -> str:
-        self.require_valid_group_name(group)
-        return key_text(group)
-
-    # -- channels ------------------------------------------------------------------------------------------------------
-
-    async def new_channel(self, prefix: str = "specific") -> str:
-        """Return the name of a new channel, on which only this process can receive."""
-        return (await self._here()).new_channel(prefix)
-
-    async def send(self, channel: str, message: Message) -> None:
-        """Send a message to one channel.
-
-        Raises:
-            ChannelFull: The channel is full, or the cluster has no room.
-            MessageTooLarge: The message is for another process or a queue, and has more than 1 MiB.
-        """
-        _check_message(message, dict)
-        channel = self._channel_name(channel)
-        here = await self._here()
-        owner = owner_of(channel)
-        message = here.normalize(message)
-        with _channels_errors(channel):
-            if owner is None:
-                await here.send_to_queue(channel, message)
-            elif owner != here.id:
-                await here.loop.reach(here.topic.publish, ["send", channel, message], key=owner)
-            elif not here.deliver(channel, here.encode(message, _clock.monotonic())):
-                raise ChannelFull(channel)
-
-    async def receive(self, channel: str) -> Message:
-        """Wait for the next message of a channel, also through an outage. Cancelling the call loses no message."""
-        channel = self._channel_name(channel)
-        owner = owner_of(channel)
-        if owner is None:
-            return await _retry(self._location, partial(self._receive_from_queue, channel))
-        here = await self._here()
-        if owner != here.id:
-            raise AssertionError(f"{channel!r} belongs to another process: receive where new_channel() returned it")
-        return await here.receive(channel)
-
-    async def _receive_from_queue(self, channel: str) -> Message:
-        return await (await self._here()).receive_from_queue(channel)
-
-    async def flush(self) -> None:
-        """Remove the messages and groups of all processes."""
-        here = await self._here()
-        await here.loop.reach(here.flush)
-        for path in await here.loop.reach(here.loop.copycat.paths, QUEUES, timeout=self._location.seconds):
-            queue = await here.queue(path.removeprefix(QUEUES))
-            await here.loop.reach(queue.clear)
-
-    async def close(self) -> None:
-        """Do nothing: all plug-ins of a process share one connection, which closes when the process exits.
-
-        Programs that were written for other layers call this, or `close_pools`, and may use the layer afterwards.
-        """
-
-    close_pools = close
-
-    # -- groups --------------------------------------------------------------------------------------------------------
-
-    async def group_add(self, group: str, channel: str) -> None:
-        """Add a channel to a group for `group_expiry` seconds from now. A socket also leaves when its process ends."""
-        await self._change_group("add", group, channel)
-
-    async def group_discard(self, group: str, channel: str) -> None:
-        """Remove a channel from a group, if it is a member."""
-        await self._change_group("discard", group, channel)
-
-    async def _change_group(self, action: str, group: str, channel: str) -> None:
-        group = self._group_name(group)
-        channel = self._channel_name(channel)
-        here = await self._here()
-        await here.loop.reach(here.change_group, action, group, channel)
-
-    async def group_send(self, group: str, message: Mapping[str, Any]) -> None:
-        """Send a message to every channel of a group. A channel that is full misses it.
-
-        Raises:
-            ChannelFull: The cluster has no room.
-            MessageTooLarge: The message has more than 1 MiB.
-        """
-        group = self._group_name(group)
-        _check_message(message, Mapping)
-        here = await self._here()
-        message = here.normalize(message)
-        with _channels_errors(group):
-            for channel in await here.loop.reach(here.broadcast, group, message):
-                try:
-                    await here.send_to_queue(channel, message)
-                except QueueFullError:
-                    _log.info("channel %s is full, and misses a message to group %s", channel, group)
-
-
-class Envelope(NamedTuple):
-    """A message in the channels of this process. They share its bytes, and each receiver decodes its own copy."""
-
-    data: bytes
-    arrived_at: float
-    is_broadcast: bool
-    """Whether it has more receivers than may resume in one iteration of their event loop."""
-
-
-class ChannelBox:
-    """The unread messages and the memberships of one channel of this process."""
-
-    def __init__(self, capacity: int) -> None:
-        self.capacity = capacity
-        self.messages: deque[Envelope] = deque()
-        self.waiters: list[asyncio.Future[None]] = []
-        self.groups: dict[str, float] = {}  # the time of the last `group_add`, by group
-        self.used_at = _clock.monotonic()  # the last `receive` or `group_add`
-        self.creator: ref[asyncio.Task[Any]] | None = None  # the task that called `new_channel`
-        self.is_read = False  # whether there was a `receive`, and the last one was not cancelled
-        self._expired_at = -inf  # the arrival of the newest message that expired
-
-    def expire(self, before: float) -> None:
-        """Remove the messages that arrived before this time."""
-        while self.messages and self.messages[0].arrived_at < before:
-            self._expired_at = self.messages.popleft().arrived_at
-
-    @property
-    def is_abandoned(self) -> bool:
-        """Whether a message has expired since the channel was last used, and no consumer is still running.
-
-        A consumer does not call `receive` while a handler runs, so the lack of a waiter proves nothing.
-        """
-        if self.waiters or self._expired_at < self.used_at:
-            return False
-        task = None if self.creator is None else self.creator()
-        return task is None or task.done() or not self.is_read
+    def get_capacity(self, channel: str) -> int:
+        """Return the number of messages that a channel holds."""
 
 
 class Group:
@@ -267,57 +82,14 @@ class Group:
         self.listening: asyncio.Future[Any] | None = None
 
 
-class Wakeups:
-    """Resumes receivers on their event loops. Any thread may use it.
-
-    Receivers of broadcasts resume a few in each iteration, so that the other tasks of their loop run in between.
-    """
-
-    def __init__(self, lock: "threading.RLock") -> None:
-        self._lock = lock
-        self._pending: dict[asyncio.AbstractEventLoop, deque[tuple[asyncio.Future[None], int]]] = {}
-
-    def add(self, waiter: "asyncio.Future[None]", envelope: Envelope) -> None:
-        """Resume the task that awaits `waiter`, which will then decode `envelope`."""
-        loop = waiter.get_loop()
-        with self._lock, suppress(RuntimeError):  # the loop is closed
-            if not envelope.is_broadcast:
-                loop.call_soon_threadsafe(_resolve, waiter)
-                return
-            if loop not in self._pending:
-                loop.call_soon_threadsafe(self._step, loop)
-                self._pending[loop] = deque()
-            self._pending[loop].append((waiter, len(envelope.data)))
-
-    def forget_closed_loops(self) -> None:
-        """Release the receivers whose loop was closed before they resumed."""
-        with self._lock:
-            self._pending = {loop: pending for loop, pending in self._pending.items() if not loop.is_closed()}
-
-    def _step(self, loop: asyncio.AbstractEventLoop) -> None:
-        with self._lock:
-            pending = self._pending[loop]
-            count = 0
-            total_bytes = 0
-            while pending and count < RECEIVERS_PER_STEP and total_bytes < RECEIVED_BYTES_PER_STEP:
-                waiter, size_bytes = pending.popleft()
-                _resolve(waiter)
-                count += 1
-                total_bytes += size_bytes
-            if pending:
-                loop.call_soon(self._step, loop)
-            else:
-                del self._pending[loop]
-
-
 class Router:
-    """The channels of one process, and its link to the other processes.
+    """Delivers messages to the sockets of this process, and keeps their groups.
 
     Applications call from any thread, so a lock guards the boxes. Groups change only on Copycat's event loop. There one
     task handles the cluster's events in order, and yields often enough to keep the session and other calls going.
     """
 
-    def __init__(self, location: Location, layer: Layer) -> None:
+    def __init__(self, location: Location, layer: Settings) -> None:
         self._location = location
         self._layer = layer
         self.id = CONFIRMING + uuid4().hex[:11]
@@ -341,7 +113,7 @@ class Router:
     async def _start(self) -> None:
         topic = self.topic
         groups = self._queue_groups
-        reload = partial(self._enqueue, _retry, self._location, self._load_queue_members)
+        reload = partial(self._enqueue, retry, self._location, self._load_queue_members)
         with ExitStack() as listeners:
             for handle, listen in (
                 (topic, partial(topic.on_message, self._on_request, key=self.id, on_gap=self._on_gap)),
@@ -433,10 +205,14 @@ class Router:
         """Return the box of a channel, without its expired messages. The caller holds the lock."""
         box = self._boxes.get(channel)
         if box is None:
-            box = ChannelBox(self._layer.get_capacity(channel))
+            box = ChannelBox(self._layer.get_capacity(channel), _clock.monotonic())
             self._boxes[channel] = box
         box.expire(_clock.monotonic() - self._layer.expiry)
         return box
+
+    def send_to_socket(self, channel: str, message: Message) -> bool:
+        """Send a message to a channel of this process. Return False if the channel is full."""
+        return self.deliver(channel, self.encode(message, _clock.monotonic()))
 
     def encode(self, message: Message, arrived_at: float, receivers: int = 1) -> Envelope:
         """Encode a message for channels of this process. Raises SerializationError."""
@@ -680,9 +456,9 @@ class Router:
         self._tasks.start(self._confirm(action, group, channel, token))
 
     async def _confirm(self, action: str, group: str, channel: str, token: str | None) -> None:
-        await _retry(self._location, partial(self._listen, group))
+        await retry(self._location, partial(self._listen, group))
         if token is not None:
-            await _retry(self._location, lambda: self._changes.remove((self.id, group, channel), (action, token)))
+            await retry(self._location, lambda: self._changes.remove((self.id, group, channel), (action, token)))
             self._confirming.discard(token)
 
     def _on_gap(self) -> None:
@@ -696,7 +472,7 @@ class Router:
     async def _recover_changes(self) -> None:
         """Apply the changes whose events were missed, before any later message is delivered."""
         applied = set(self._confirming)
-        missed = await _retry(self._location, lambda: self._changes.items(prefix=(self.id,)))
+        missed = await retry(self._location, lambda: self._changes.items(prefix=(self.id,)))
         for (_, group, channel), (action, token) in missed:
             if token not in applied:
                 await self._apply_change(action, group, channel, token)
@@ -737,14 +513,6 @@ def owner_of(channel: str) -> str | None:
     return name.rpartition(".")[2] if mark else None
 
 
-def _check_message(message: Any, kind: Any) -> None:
-    """Raise AssertionError for the messages that other layers refuse with that error."""
-    if not isinstance(message, kind):
-        raise AssertionError(f"a message must be a dict, not {type(message).__name__}")
-    if "__asgi_channel__" in message:
-        raise AssertionError("Channels reserves the key '__asgi_channel__': remove it from the message")
-
-
 def _tuples_to_lists(container: Any) -> None:
     """Replace the tuples within a dict or a list by lists, as Channels specifies."""
     for key, value in container.items() if type(container) is dict else enumerate(container):
@@ -754,18 +522,7 @@ def _tuples_to_lists(container: Any) -> None:
             _tuples_to_lists(container[key])
 
 
-@contextmanager
-def _channels_errors(name: str) -> Iterator[None]:
-    """Raise the errors of Channels for what cannot be sent."""
-    try:
-        yield
-    except OverloadedError as error:
-        raise ChannelFull(f"{name}: {error}") from error
-    except TooLargeError as error:
-        raise MessageTooLarge(f"{name}: {error}") from error
-
-
-async def _retry(location: Location, call: Callable[[], Awaitable[T]]) -> T:
+async def retry(location: Location, call: Callable[[], Awaitable[T]]) -> T:
     """Repeat a call until the cluster serves it."""
     pauses = Backoff(0.05, 1.0)
     while True:
@@ -787,8 +544,3 @@ def _close_listener(listening: "asyncio.Future[Any]") -> None:
 
 def _ignore_gap() -> None:
     """Do nothing: all listeners of a resource learn of a gap, and another of them handles it."""
-
-
-def _resolve(waiter: "asyncio.Future[None]") -> None:
-    if not waiter.done():
-        waiter.set_result(None)

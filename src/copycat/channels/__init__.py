@@ -1,0 +1,187 @@
+"""A channel layer for Django Channels.
+
+CHANNEL_LAYERS = {"default": {"BACKEND": "copycat.channels.Layer", "CONFIG": {"location": BASE_DIR / "data"}}}
+"""
+
+import copycat  # noqa: F401  # first: see there what happens if a file of this folder is run
+
+# isort: split
+
+import logging
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
+from os import PathLike
+from typing import Any
+
+import channels
+from channels.exceptions import ChannelFull, MessageTooLarge
+from channels.layers import BaseChannelLayer
+
+from copycat.channels.router import QUEUES, Message, Router, owner_of, retry
+from copycat.errors import OverloadedError, QueueFullError, TooLargeError
+from copycat.plugins import PATIENCE_SECONDS, Location, check_framework, key_text
+from copycat.util.loop_thread import to_thread
+
+__all__ = ["Layer"]
+
+check_framework(channels, "4.2.1")
+
+_log = logging.getLogger(__name__)
+
+
+class Layer(BaseChannelLayer):
+    """A channel layer on a directory or on servers.
+
+    Args:
+        location: A directory, or the URL of servers.
+        open: Further arguments of `copycat.open`.
+        expiry: The seconds after which an unread message is removed.
+        capacity: The number of messages that a channel holds.
+        channel_capacity: The capacity of some channels, by pattern.
+        group_expiry: The seconds after its last `group_add` at which a channel leaves that group.
+        socket_timeout: The seconds that calls wait for an unreachable cluster. `receive` waits without a limit.
+    """
+
+    extensions = ["groups", "flush"]  # noqa: RUF012  # Channels specifies a list
+
+    def __init__(
+        self,
+        location: str | PathLike[str],
+        *,
+        open: Mapping[str, Any] | None = None,
+        expiry: float = 60,
+        capacity: int = 100,
+        channel_capacity: Mapping[Any, int] | None = None,
+        group_expiry: float = 86400,
+        socket_timeout: float = PATIENCE_SECONDS,
+    ) -> None:
+        super().__init__(expiry=expiry, capacity=capacity)
+        self.channel_capacity = self.compile_capacities(channel_capacity or {})
+        self.group_expiry = group_expiry
+        self.socket_timeout = socket_timeout
+        self._location = Location(location, open, setting='"location" in CHANNEL_LAYERS', patience=socket_timeout)
+        self._router: Router | None = None
+
+    async def _here(self) -> Router:
+        """Return the router of this process. The first call opens the location, on a thread because that blocks."""
+        if self._router is None or self._router.is_over:
+            self._router = await to_thread(lambda: self._location.once(Router, self))
+        return self._router
+
+    def _channel_name(self, channel: str) -> str:
+        self.require_valid_channel_name(channel)
+        return key_text(channel)
+
+    def _group_name(self, group: str) -> str:
+        self.require_valid_group_name(group)
+        return key_text(group)
+
+    # -- channels ------------------------------------------------------------------------------------------------------
+
+    async def new_channel(self, prefix: str = "specific") -> str:
+        """Return the name of a new channel, on which only this process can receive."""
+        return (await self._here()).new_channel(prefix)
+
+    async def send(self, channel: str, message: Message) -> None:
+        """Send a message to one channel.
+
+        Raises:
+            ChannelFull: The channel is full, or the cluster has no room.
+            MessageTooLarge: The message is for another process or a queue, and has more than 1 MiB.
+        """
+        _check_message(message, dict)
+        channel = self._channel_name(channel)
+        here = await self._here()
+        owner = owner_of(channel)
+        message = here.normalize(message)
+        with _channels_errors(channel):
+            if owner is None:
+                await here.send_to_queue(channel, message)
+            elif owner != here.id:
+                await here.loop.reach(here.topic.publish, ["send", channel, message], key=owner)
+            elif not here.send_to_socket(channel, message):
+                raise ChannelFull(channel)
+
+    async def receive(self, channel: str) -> Message:
+        """Wait for the next message of a channel, also through an outage. Cancelling the call loses no message."""
+        channel = self._channel_name(channel)
+        owner = owner_of(channel)
+        if owner is None:
+            return await retry(self._location, partial(self._receive_from_queue, channel))
+        here = await self._here()
+        if owner != here.id:
+            raise AssertionError(f"{channel!r} belongs to another process: receive where new_channel() returned it")
+        return await here.receive(channel)
+
+    async def _receive_from_queue(self, channel: str) -> Message:
+        return await (await self._here()).receive_from_queue(channel)
+
+    async def flush(self) -> None:
+        """Remove the messages and groups of all processes."""
+        here = await self._here()
+        await here.loop.reach(here.flush)
+        for path in await here.loop.reach(here.loop.copycat.paths, QUEUES, timeout=self._location.seconds):
+            queue = await here.queue(path.removeprefix(QUEUES))
+            await here.loop.reach(queue.clear)
+
+    async def close(self) -> None:
+        """Do nothing: all plug-ins of a process share one connection, which closes when the process exits.
+
+        Programs that were written for other layers call this, or `close_pools`, and may use the layer afterwards.
+        """
+
+    close_pools = close
+
+    # -- groups --------------------------------------------------------------------------------------------------------
+
+    async def group_add(self, group: str, channel: str) -> None:
+        """Add a channel to a group for `group_expiry` seconds from now. A socket also leaves when its process ends."""
+        await self._change_group("add", group, channel)
+
+    async def group_discard(self, group: str, channel: str) -> None:
+        """Remove a channel from a group, if it is a member."""
+        await self._change_group("discard", group, channel)
+
+    async def _change_group(self, action: str, group: str, channel: str) -> None:
+        group = self._group_name(group)
+        channel = self._channel_name(channel)
+        here = await self._here()
+        await here.loop.reach(here.change_group, action, group, channel)
+
+    async def group_send(self, group: str, message: Mapping[str, Any]) -> None:
+        """Send a message to every channel of a group. A channel that is full misses it.
+
+        Raises:
+            ChannelFull: The cluster has no room.
+            MessageTooLarge: The message has more than 1 MiB.
+        """
+        group = self._group_name(group)
+        _check_message(message, Mapping)
+        here = await self._here()
+        message = here.normalize(message)
+        with _channels_errors(group):
+            for channel in await here.loop.reach(here.broadcast, group, message):
+                try:
+                    await here.send_to_queue(channel, message)
+                except QueueFullError:
+                    _log.info("channel %s is full, and misses a message to group %s", channel, group)
+
+
+def _check_message(message: Any, kind: Any) -> None:
+    """Raise AssertionError for the messages that other layers refuse with that error."""
+    if not isinstance(message, kind):
+        raise AssertionError(f"a message must be a dict, not {type(message).__name__}")
+    if "__asgi_channel__" in message:
+        raise AssertionError("Channels reserves the key '__asgi_channel__': remove it from the message")
+
+
+@contextmanager
+def _channels_errors(name: str) -> Iterator[None]:
+    """Raise the errors of Channels for what cannot be sent."""
+    try:
+        yield
+    except OverloadedError as error:
+        raise ChannelFull(f"{name}: {error}") from error
+    except TooLargeError as error:
+        raise MessageTooLarge(f"{name}: {error}") from error
