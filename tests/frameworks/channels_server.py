@@ -12,16 +12,19 @@ from tests.forked import Popen
 class CopycatServer:
     """A server process on a free loopback port."""
 
-    def __init__(self, directory):
+    def __init__(self, directory, certificate=None):
         with socket.socket() as probe:
             probe.bind(("127.0.0.1", 0))
             self.address = f"127.0.0.1:{probe.getsockname()[1]}"
         self.url = f"copycat://{self.address}"
         self.directory = directory
+        self.certificate = certificate
         self.process = None
 
     def start(self):
         options = ["--id", "a", "--members", f"a={self.address}", "--data", str(self.directory)]
+        if self.certificate is not None:
+            options += ["--tls", self.certificate]
         quiet = subprocess.DEVNULL
         self.process = Popen([sys.executable, "-m", "copycat", "server", *options], stdout=quiet, stderr=quiet)
 
@@ -31,12 +34,13 @@ class CopycatServer:
 
 
 @contextmanager
-def running_server(directory):
+def running_server(directory, certificate=None, client_certificate=None):
     """Run a server in `directory`, and close this process's connection to it at the end."""
-    server = CopycatServer(directory)
+    server = CopycatServer(directory, certificate)
     server.start()
+    options = {} if client_certificate is None else {"tls": client_certificate}
     try:
-        with Location(server.url, setting="SERVER").copycat:
+        with Location(server.url, options, setting="SERVER").copycat:
             yield server
     finally:
         server.stop()

@@ -5,17 +5,24 @@ import shutil
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from enum import Enum
 from http import HTTPStatus
 from importlib import import_module
+from itertools import permutations
 from pathlib import Path
 from time import monotonic
 from typing import Any
 
 import pytest
 
-from copycat.errors import ConfigurationError
+import copycat
+from copycat.access import Right
+from copycat.errors import ConfigurationError, OverloadedError
 from copycat.io.serializer import Serializer
 from copycat.plugins import Location
+from tests.certificates import Certificates
+from tests.frameworks.channels_server import running_server
 
 pytest.importorskip("channels")
 import django
@@ -220,18 +227,76 @@ async def test_a_running_consumer_stays_in_its_groups_although_messages_expire(o
     assert await is_member(other, "stuck", channel)
 
 
-async def test_a_membership_ends_after_group_expiry_unless_it_is_renewed(other: Layer, clock: Clock) -> None:
+async def test_a_running_consumer_stays_in_its_groups_beyond_group_expiry(other: Layer, clock: Clock) -> None:
     channel = await other.new_channel()
-    for group in ("once", "twice"):
-        await other.group_add(group, channel)
+    await other.group_add("lasting", channel)
+    assert await is_member(other, "lasting", channel)
+
+    await sweep_after(3 * 86_400, other, clock)
+
+    assert await is_member(other, "lasting", channel)
+
+
+async def test_a_receiver_that_has_waited_beyond_group_expiry_gets_every_message(other: Layer, clock: Clock) -> None:
+    channel = await asyncio.create_task(other.new_channel())
+    await other.group_add("quiet", channel)
+    waiting = asyncio.ensure_future(other.receive(channel))
+    await asyncio.sleep(0)
+    await sweep_after(3 * 86_400, other, clock)
+
+    here = await other._here()
+    for name in ("first", "second"):
+        here.loop.wait(here.broadcast, "quiet", {"type": name})  # blocks this loop, so the receiver cannot resume
+    await other.send(channel, {"type": "marker"})
+
+    assert await waiting == {"type": "first"}
+    assert await other.receive(channel) == {"type": "second"}
+
+
+async def test_a_channel_without_a_consumer_leaves_its_groups_after_group_expiry(other: Layer, clock: Clock) -> None:
+    once, twice = await other.new_channel(), await other.new_channel()
+    for channel in (once, twice):
+        await other.group_add("unused", channel)
     clock.now += 86_000
-    await other.group_add("twice", channel)
-    assert await is_member(other, "once", channel)
+    await other.group_add("unused", twice)
 
     clock.now += 401
 
-    assert not await is_member(other, "once", channel)
-    assert await is_member(other, "twice", channel)
+    assert not await is_member(other, "unused", once)
+    assert await other.receive(twice) == {"type": "probe"}
+
+
+async def test_a_group_expiry_of_none_means_never(place: Location, clock: Clock) -> None:
+    layer = Layer(str(place), group_expiry=None)
+    channel = await layer.new_channel()
+    await layer.group_add("endless", channel)
+
+    await sweep_after(3 * 86_400, layer, clock)
+
+    assert await is_member(layer, "endless", channel)
+
+
+async def test_a_consumer_is_remembered_through_a_long_handler_before_it_joins(other: Layer, clock: Clock) -> None:
+    channel = await other.new_channel()
+    assert not await is_member(other, "late", channel)
+    await sweep_after(3600, other, clock)
+    await other.group_add("late", channel)
+    await other.group_send("late", {"type": "expires"})
+
+    await sweep_after(3600, other, clock)
+
+    assert await is_member(other, "late", channel)
+
+
+async def test_a_running_task_keeps_only_its_first_channel(other: Layer, clock: Clock) -> None:
+    names = [await other.new_channel() for _ in range(3)]
+    for channel in names:
+        await other.group_add("replies", channel)
+        assert await is_member(other, "replies", channel)
+
+    await sweep_after(86_401, other, clock)
+
+    assert list((await other._here())._boxes) == names[:1]
 
 
 @pytest.mark.parametrize("end", ["returns", "is cancelled in receive", "never receives", "has a silent group"])
@@ -302,6 +367,64 @@ async def test_a_socket_of_a_process_that_has_ended_can_be_added_and_discarded(o
 
     assert await other.group_add("ended", channel) is None
     assert await other.group_discard("ended", channel) is None
+
+
+@pytest.mark.long
+@pytest.mark.process
+async def test_the_rights_that_release_0_9_needed_are_enough(tmp_path: Path) -> None:
+    certificates = Certificates(tmp_path)
+    admin_file = str(certificates.user("admin"))
+    with running_server(tmp_path / "a", str(certificates.member("a")), admin_file) as server:
+        async with copycat.open(server.url, tls=admin_file) as admin:
+            for path in ("channels/said", "channels/groups"):
+                for user in ("narrow", "reader"):
+                    await admin.access.grant(user, path, Right.READ | Right.WRITE | Right.CREATE)
+            await admin.access.grant("reader", "channels", Right.READ)
+            await admin.access.grant("wide", "channels", Right.READ | Right.WRITE | Right.CREATE)
+            await admin.access.set_mode("on")
+        with ExitStack() as stack:
+            layers = []
+            for user in ("narrow", "wide", "reader"):
+                layers.append(Layer(server.url, open={"tls": str(certificates.user(user))}))
+                await layers[-1].new_channel()
+                stack.enter_context(layers[-1]._location.copycat)
+
+            for caller, owner in permutations(layers, 2):
+                channel = await owner.new_channel()
+                await caller.group_add("granted", channel)
+                await caller.send(channel, {"type": "added"})
+                assert await owner.receive(channel) == {"type": "added"}
+                assert await is_member(owner, "granted", channel)
+            await layers[0].flush()
+
+
+async def test_flush_makes_room_in_a_full_cluster(tmp_path: Path) -> None:
+    layer = Layer(tmp_path)
+    for _ in range(3):
+        await layer.send("filling", {"type": "job", "data": "x" * 100_000})
+    with layer._location.copycat as cluster:
+        await asyncio.to_thread(cluster.access.set_quota, path="channels", size_bytes=100_000)
+        with suppress(ChannelFull):
+            while True:
+                await layer.group_send("nobody", {"type": "until the quota applies"})
+
+        with suppress(OverloadedError):  # the leader may notice the room too late for the message to other workers
+            await layer.flush()
+
+        here = await layer._here()
+        assert await here.loop.reach((await here.queue("filling")).size) == 0
+
+
+async def test_a_queue_can_be_used_again_after_it_was_deleted(place: Location, other: Layer, remote: Layer) -> None:
+    await other.send("deleted", {"type": "before"})
+    await remote.receive("deleted")
+    waiting = asyncio.ensure_future(remote.receive("deleted"))
+    await remote.group_send("nobody", {"type": "round trip"})
+
+    await asyncio.to_thread(place.copycat.delete, "channels/queue/deleted")
+    await other.send("deleted", {"type": "after"})
+
+    assert await waiting == {"type": "after"}
 
 
 async def test_a_queue_keeps_the_message_that_a_cancelled_receive_has_taken(other: Layer) -> None:
@@ -395,6 +518,20 @@ async def test_a_type_that_the_application_has_registered_arrives_as_that_type(t
 
     assert (await layer.receive(channel))["status"] is HTTPStatus.OK
     layer._location.copycat.close()
+
+
+async def test_a_socket_of_the_same_process_gets_a_copy_of_any_object(other: Layer) -> None:
+    @dataclass
+    class Order:
+        items: list[int]
+
+    size = Enum("size", ["SMALL"])
+    channel = await other.new_channel()
+    order = Order([1])
+    await other.send(channel, {"type": "order", "order": order, "size": size.SMALL, "file": Path("a")})
+    order.items.append(2)
+
+    assert await other.receive(channel) == {"type": "order", "order": Order([1]), "size": size.SMALL, "file": Path("a")}
 
 
 def test_a_relative_location_is_refused() -> None:

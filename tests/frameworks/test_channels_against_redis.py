@@ -102,7 +102,7 @@ VALUES = {
 }
 LARGE = {"one megabyte": "x" * 1_000_000}
 REFUSED = {"object": object(), "lazy text": lazystr("text"), "generator": iter(())}
-"""Both layers raise TypeError."""
+"""Both layers raise TypeError. Copycat does not for a socket of the same worker, as the page says."""
 ONLY_COPYCAT = {
     "datetime": datetime(2026, 1, 1, tzinfo=UTC),
     "UUID": UUID(int=1),
@@ -217,6 +217,10 @@ class Socket(int):
     """The index of a socket in its deployment."""
 
 
+ROUTES = (Socket(0), Socket(1), "thumbnails")
+"""For worker 0: a socket of its own, a socket of the other worker, and a queue."""
+
+
 class Comparison:
     """A deployment on Redis and a deployment on Copycat."""
 
@@ -322,9 +326,8 @@ async def test_channels_fill_up_at_the_same_message(compare, redis_server, seed)
                 await both.check("send", worker, channel, {"type": "event", "number": number})
 
 
-async def send_by_every_route(both, message):
-    """Send to a socket of the same worker, to a socket of the other, to a queue, and to a group of all three."""
-    channels = [Socket(0), Socket(1), "thumbnails"]
+async def send_by_every_route(both, message, channels=ROUTES):
+    """Send from worker 0 to each channel, and to a group of all of them."""
     for channel in channels:
         await both.check("group_add", both.redis.reader(0, channel), "chat", channel)
         await both.check("send", 0, channel, message)
@@ -335,7 +338,8 @@ async def send_by_every_route(both, message):
 
 @pytest.mark.parametrize("name", VALUES | LARGE | REFUSED)
 async def test_a_value_arrives_in_the_same_form_or_is_refused(compare, name):
-    await send_by_every_route(await compare(), {"type": "event", "value": (VALUES | LARGE | REFUSED)[name]})
+    message = {"type": "event", "value": (VALUES | LARGE | REFUSED)[name]}
+    await send_by_every_route(await compare(), message, ROUTES[1:] if name in REFUSED else ROUTES)
 
 
 async def test_a_message_may_be_a_subclass_of_dict_or_empty(compare):

@@ -11,6 +11,7 @@ import logging
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
+from math import inf
 from os import PathLike
 from typing import Any
 
@@ -39,7 +40,8 @@ class Layer(BaseChannelLayer):
         expiry: The seconds after which an unread message is removed.
         capacity: The number of messages that a channel holds.
         channel_capacity: The capacity of some channels, by pattern.
-        group_expiry: The seconds after its last `group_add` at which a channel leaves that group.
+        group_expiry: The seconds after its last `group_add` at which a queue leaves that group. A socket's channel
+            leaves its groups only after it has had no consumer and no `group_add` for this long. None means never.
         socket_timeout: The seconds that calls wait for an unreachable cluster. `receive` waits without a limit.
     """
 
@@ -53,12 +55,12 @@ class Layer(BaseChannelLayer):
         expiry: float = 60,
         capacity: int = 100,
         channel_capacity: Mapping[Any, int] | None = None,
-        group_expiry: float = 86400,
+        group_expiry: float | None = 86400,
         socket_timeout: float = PATIENCE_SECONDS,
     ) -> None:
         super().__init__(expiry=expiry, capacity=capacity)
         self.channel_capacity = self.compile_capacities(channel_capacity or {})
-        self.group_expiry = group_expiry
+        self.group_expiry = inf if group_expiry is None else group_expiry
         self.socket_timeout = socket_timeout
         self._location = Location(location, open, setting='"location" in CHANNEL_LAYERS', patience=socket_timeout)
         self._router: Router | None = None
@@ -94,12 +96,11 @@ class Layer(BaseChannelLayer):
         channel = self._channel_name(channel)
         here = await self._here()
         owner = owner_of(channel)
-        message = here.normalize(message)
         with _channels_errors(channel):
             if owner is None:
-                await here.send_to_queue(channel, message)
+                await here.send_to_queue(channel, here.normalize(message))
             elif owner != here.id:
-                await here.loop.reach(here.topic.publish, ["send", channel, message], key=owner)
+                await here.loop.reach(here.topic.publish, ["send", channel, here.normalize(message)], key=owner)
             elif not here.send_to_socket(channel, message):
                 raise ChannelFull(channel)
 
@@ -120,10 +121,9 @@ class Layer(BaseChannelLayer):
     async def flush(self) -> None:
         """Remove the messages and groups of all processes."""
         here = await self._here()
-        await here.loop.reach(here.flush)
         for path in await here.loop.reach(here.loop.copycat.paths, QUEUES, timeout=self._location.seconds):
-            queue = await here.queue(path.removeprefix(QUEUES))
-            await here.loop.reach(queue.clear)
+            await here.use_queue(path.removeprefix(QUEUES), lambda queue: here.loop.reach(queue.clear))
+        await here.loop.reach(here.flush)  # last, because it needs the room that the queues may have taken
 
     async def close(self) -> None:
         """Do nothing: all plug-ins of a process share one connection, which closes when the process exits.
@@ -136,7 +136,7 @@ class Layer(BaseChannelLayer):
     # -- groups --------------------------------------------------------------------------------------------------------
 
     async def group_add(self, group: str, channel: str) -> None:
-        """Add a channel to a group for `group_expiry` seconds from now. A socket also leaves when its process ends."""
+        """Add a channel to a group. A socket stays while its consumer runs, and a queue for `group_expiry` seconds."""
         await self._change_group("add", group, channel)
 
     async def group_discard(self, group: str, channel: str) -> None:

@@ -14,9 +14,10 @@ RECEIVED_BYTES_PER_STEP: Final = 256 << 10
 
 
 class Envelope(NamedTuple):
-    """A message in the channels of this process. They share its bytes, and each receiver decodes its own copy."""
+    """A message in the channels of this process."""
 
-    data: bytes
+    content: bytes | dict[str, Any]
+    """Bytes, from which each receiver decodes its own copy, or the copy for the only receiver."""
     arrived_at: float
     is_broadcast: bool
     """Whether it has more receivers than may resume in one iteration of their event loop."""
@@ -29,9 +30,9 @@ class ChannelBox:
         self.capacity = capacity
         self.messages: deque[Envelope] = deque()
         self.waiters: list[asyncio.Future[None]] = []
-        self.groups: dict[str, float] = {}  # the time of the last `group_add`, by group
+        self.groups: set[str] = set()
         self.used_at = now  # the last `receive` or `group_add`
-        self.creator: ref[asyncio.Task[Any]] | None = None  # the task that called `new_channel`
+        self.consumer: ref[asyncio.Task[Any]] | None = None  # the task whose first `new_channel` made this one
         self.is_read = False  # whether there was a `receive`, and the last one was not cancelled
         self._expired_at = -inf  # the arrival of the newest message that expired
 
@@ -41,15 +42,20 @@ class ChannelBox:
             self._expired_at = self.messages.popleft().arrived_at
 
     @property
-    def is_abandoned(self) -> bool:
-        """Whether a message has expired since the channel was last used, and no consumer is still running.
+    def has_consumer(self) -> bool:
+        """Whether a task waits in `receive`, or will call it again.
 
         A consumer does not call `receive` while a handler runs, so the lack of a waiter proves nothing.
         """
-        if self.waiters or self._expired_at < self.used_at:
-            return False
-        task = None if self.creator is None else self.creator()
-        return task is None or task.done() or not self.is_read
+        if self.waiters:
+            return True
+        task = None if self.consumer is None else self.consumer()
+        return self.is_read and task is not None and not task.done()
+
+    @property
+    def has_missed_message(self) -> bool:
+        """Whether a message has expired that arrived after the channel was last used."""
+        return self._expired_at >= self.used_at
 
 
 class Wakeups:
@@ -72,7 +78,7 @@ class Wakeups:
             if loop not in self._pending:
                 loop.call_soon_threadsafe(self._step, loop)
                 self._pending[loop] = deque()
-            self._pending[loop].append((waiter, len(envelope.data)))
+            self._pending[loop].append((waiter, len(envelope.content)))
 
     def forget_closed_loops(self) -> None:
         """Release the receivers whose loop was closed before they resumed."""

@@ -14,16 +14,17 @@ import threading
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import Future
 from contextlib import ExitStack, suppress
+from copy import deepcopy
+from enum import Enum
 from functools import partial
-from math import inf
 from typing import Any, Final, Protocol, TypeVar
 from uuid import uuid4
-from weakref import ref
+from weakref import WeakSet, ref
 
 from copycat.channels.boxes import RECEIVED_BYTES_PER_STEP, RECEIVERS_PER_STEP, ChannelBox, Envelope, Wakeups
 from copycat.collections import DistributedMap, MapChange
 from copycat.coordination import DistributedQueue, DistributedTopic
-from copycat.errors import LostError, QueueFullError
+from copycat.errors import LostError, PermissionDeniedError, QueueFullError, UnknownResourceError
 from copycat.io.serializer import Serializer
 from copycat.plugins import (
     TROUBLE,
@@ -43,6 +44,7 @@ _default_serializer = Serializer()
 T = TypeVar("T")
 
 Message = dict[str, Any]
+Changes = DistributedMap[tuple[str, str, str], tuple[str, str]]
 
 TOPIC: Final = "channels/said"
 QUEUES: Final = "channels/queue/"
@@ -50,10 +52,12 @@ GROUPS: Final = "channels/groups"
 """The memberships of queues. Each key is a group and a channel."""
 CHANGES: Final = "channels/changes"
 """Changes of membership that a socket's owner has yet to confirm. Each key is an owner, a group and a channel."""
+CHANGE_SECONDS: Final = 86400.0
+"""How long a change stays in CHANGES if its owner has ended."""
 FLUSH_KEY: Final = ("flush",)
 
 CONFIRMING: Final = "v"
-"""The first letter of the id of an owner that reads CHANGES. The ids of releases up to 0.9 are hexadecimal."""
+"""The first letter of the id of an owner that reads CHANGES. Other ids, as in releases up to 0.9, are hexadecimal."""
 
 DELIVERIES_PER_STEP: Final = 500
 """The work of one iteration of Copycat's event loop: about a millisecond."""
@@ -92,10 +96,10 @@ class Router:
     def __init__(self, location: Location, layer: Settings) -> None:
         self._location = location
         self._layer = layer
-        self.id = CONFIRMING + uuid4().hex[:11]
         self.loop = location.loop
         self._lock = threading.RLock()  # reentrant, because the garbage collector may finalize a `receive` at any time
         self._boxes: dict[str, ChannelBox] = {}
+        self._consumers: WeakSet[asyncio.Task[Any]] = WeakSet()  # the tasks that have called `new_channel`
         self._wakeups = Wakeups(self._lock)
         self._groups: dict[str, Group] = {}
         self._queue_members: dict[str, set[str]] = {}  # the copy of GROUPS
@@ -105,10 +109,30 @@ class Router:
         self._work = 0  # since the last yield, in deliveries
         self._confirming: set[str] = set()  # the tokens of changes that are applied, but may still be in CHANGES
         # Handles cannot be created on Copycat's event loop.
-        topic, _, _ = self.topic, self._queue_groups, self._changes
+        topic, _ = self.topic, self._queue_groups
+        self._changes = self._open_changes()
+        self.id = uuid4().hex[:12] if self._changes is None else CONFIRMING + uuid4().hex[:11]
         self._serializer = topic.serializer
         self._tasks = topic.session.callbacks
         self.loop.wait(self._start)
+
+    def _open_changes(self) -> Changes | None:
+        """Return CHANGES, or None if this user cannot use it. Releases up to 0.9 needed no right to it."""
+        absent = "", "", ""
+        try:
+            changes = self._location.handle(CHANGES, Changes)
+            self.loop.wait(changes.get, absent)
+            self.loop.wait(changes.remove, absent)
+        except (PermissionDeniedError, UnknownResourceError) as error:
+            _log.warning(
+                "%s: this process cannot use the map %r, so a group_add or group_discard between it and another "
+                "process is not confirmed, and can be lost with a session: %s",
+                self._location.setting,
+                CHANGES,
+                error,
+            )
+            return None
+        return changes
 
     async def _start(self) -> None:
         topic = self.topic
@@ -142,15 +166,9 @@ class Router:
     def _queue_groups(self) -> DistributedMap[tuple[str, str], bool]:
         return self._location.handle(GROUPS, DistributedMap[tuple[str, str], bool])
 
-    @property
-    def _changes(self) -> DistributedMap[tuple[str, str, str], tuple[str, str]]:
-        return self._location.handle(CHANGES, DistributedMap[tuple[str, str, str], tuple[str, str]])
-
     def normalize(self, message: Mapping[str, Any]) -> Message:
-        """Return a copy of a message with the types in which it arrives."""
-        plain: Message = plain_value(dict(message), self._is_application_type)
-        _tuples_to_lists(plain)
-        return plain
+        """Return a copy of a message with the types in which the cluster carries it."""
+        return _normalize(message, self._is_application_type)
 
     def _is_application_type(self, kind: type) -> bool:
         """Whether the application has registered a class. Every serializer knows some, such as OrderedDict."""
@@ -165,17 +183,28 @@ class Router:
         self._known_queues.add(channel)
         return queue
 
+    async def use_queue(self, channel: str, call: Callable[[DistributedQueue[Any]], Awaitable[T]]) -> T:
+        """Make a call with the queue of a channel. A queue that was deleted is created again."""
+        try:
+            return await call(await self.queue(channel))
+        except UnknownResourceError:
+            self._known_queues.discard(channel)
+            self._location.forget(f"{QUEUES}{channel}", DistributedQueue[Any])
+        return await call(await self.queue(channel))
+
     async def send_to_queue(self, channel: str, message: Message) -> None:
         """Put a message into the queue of a channel. Raises QueueFullError."""
         capacity = self._layer.get_capacity(channel)
         if capacity < 1:
             raise QueueFullError(f"its capacity is {capacity}")
-        queue = await self.queue(channel)
-        await self.loop.reach(queue.put, message, limit=capacity, ttl=stored_ttl(self._layer.expiry))
+        ttl = stored_ttl(self._layer.expiry)
+        await self.use_queue(channel, lambda queue: self.loop.reach(queue.put, message, limit=capacity, ttl=ttl))
 
     async def receive_from_queue(self, channel: str) -> Message:
         """Wait for the next message in the queue of a channel."""
-        queue = await self.queue(channel)
+        return await self.use_queue(channel, self._take)
+
+    async def _take(self, queue: DistributedQueue[Any]) -> Message:
         taken: Future[Message] = Future()
 
         async def take() -> None:
@@ -194,11 +223,17 @@ class Router:
     # -- sockets, on any thread ----------------------------------------------------------------------------------------
 
     def new_channel(self, prefix: str) -> str:
-        """Create a channel for the calling task."""
+        """Create a channel.
+
+        A consumer's own channel is the first that its task creates. A task that runs for long may create any number of
+        others, such as for replies, so it keeps only the first one alive.
+        """
         channel = f"{prefix}.{self.id}!{uuid4().hex[:20]}"
         task = asyncio.current_task()
         with self._lock:
-            self._box(channel).creator = None if task is None else ref(task)
+            if task is not None and task not in self._consumers:
+                self._consumers.add(task)
+                self._box(channel).consumer = ref(task)
         return channel
 
     def _box(self, channel: str) -> ChannelBox:
@@ -211,10 +246,14 @@ class Router:
         return box
 
     def send_to_socket(self, channel: str, message: Message) -> bool:
-        """Send a message to a channel of this process. Return False if the channel is full."""
-        return self.deliver(channel, self.encode(message, _clock.monotonic()))
+        """Send a message to a channel of this process. Return False if the channel is full.
 
-    def encode(self, message: Message, arrived_at: float, receivers: int = 1) -> Envelope:
+        The message is copied rather than encoded, so it may hold objects that the cluster cannot carry.
+        """
+        plain = _normalize(message, lambda kind: _is_plain_enum(kind) or self._is_application_type(kind))
+        return self.deliver(channel, Envelope(deepcopy(plain), _clock.monotonic(), is_broadcast=False))
+
+    def _encode(self, message: Message, arrived_at: float, receivers: int = 1) -> Envelope:
         """Encode a message for channels of this process. Raises SerializationError."""
         data = self._serializer.encode_state(message)
         is_much = receivers > RECEIVERS_PER_STEP or (receivers - 1) * len(data) > RECEIVED_BYTES_PER_STEP
@@ -228,12 +267,13 @@ class Router:
                 return False
             box.messages.append(envelope)
             while box.waiters:
+                box.used_at = max(box.used_at, envelope.arrived_at)  # `receive` may have begun long ago
                 self._wakeups.add(box.waiters.pop(0), envelope)
         return True
 
     async def receive(self, channel: str) -> Message:
         """Wait for the next message of a channel of this process."""
-        data = b""
+        content: bytes | Message = b""
         has_waited = False
         while True:
             with self._lock:
@@ -241,7 +281,7 @@ class Router:
                 box.used_at = _clock.monotonic()
                 box.is_read = True
                 if box.messages and (has_waited or not box.messages[0].is_broadcast):
-                    data = box.messages.popleft().data
+                    content = box.messages.popleft().content
                     break
                 waiter = asyncio.get_running_loop().create_future()
                 if box.messages:
@@ -253,10 +293,11 @@ class Router:
             except BaseException:
                 with self._lock, suppress(ValueError):  # a message has removed the waiter already
                     box.is_read = False
+                    box.used_at = _clock.monotonic()
                     box.waiters.remove(waiter)
                 raise
             has_waited = True
-        message: Message = self._serializer.decode_state(data)
+        message: Message = self._serializer.decode_state(content) if isinstance(content, bytes) else content
         return message
 
     # -- calls of the application, on Copycat's event loop -------------------------------------------------------------
@@ -269,8 +310,10 @@ class Router:
 
     async def flush(self) -> None:
         """Remove all memberships, and the messages of all sockets."""
-        published = self.topic.publish(True, key=FLUSH_KEY)
-        await asyncio.gather(published, self._queue_groups.clear(), self._changes.clear())
+        await self._queue_groups.clear()
+        if self._changes is not None:
+            await self._changes.clear()
+        await self.topic.publish(True, key=FLUSH_KEY)
         await self._catch_up()
 
     async def _catch_up(self) -> None:
@@ -299,8 +342,8 @@ class Router:
             await self._add(group, channel)
         elif owner == self.id:
             self._leave(group, channel)
-        elif owner.startswith(CONFIRMING):
-            await self._request_change(owner, action, group, channel)
+        elif owner.startswith(CONFIRMING) and self._changes is not None:
+            await self._request_change(self._changes, owner, action, group, channel)
         else:
             await self.topic.publish([action, group, channel], key=owner)
 
@@ -313,7 +356,7 @@ class Router:
                 self._leave(group, channel)
             raise
 
-    async def _request_change(self, owner: str, action: str, group: str, channel: str) -> None:
+    async def _request_change(self, changes: Changes, owner: str, action: str, group: str, channel: str) -> None:
         """Ask another process to change a membership of one of its sockets.
 
         An owner that has lost its session misses the event, so the change also stays in CHANGES until the owner removes
@@ -322,14 +365,14 @@ class Router:
         key = owner, group, channel
         token = uuid4().hex
         _, listeners = await asyncio.gather(
-            self._changes.put(key, (action, token), ttl=stored_ttl(self._layer.group_expiry)),
+            changes.put(key, (action, token), ttl=CHANGE_SECONDS),
             self.topic.publish([action, group, channel, token], key=owner),
         )
         if action == "add" and listeners:
             pauses = Backoff(0.001, 0.05)
             with suppress(TimeoutError, *TROUBLE):  # the change is stored, so an owner that is paused applies it later
                 async with asyncio.timeout(self._layer.socket_timeout):
-                    while await self._changes.get(key) == (action, token):
+                    while await changes.get(key) == (action, token):
                         await pauses.pause()
 
     # -- memberships, on Copycat's event loop --------------------------------------------------------------------------
@@ -340,7 +383,7 @@ class Router:
             box = self._box(channel)
             is_new = name not in box.groups
             box.used_at = _clock.monotonic()
-            box.groups[name] = box.used_at
+            box.groups.add(name)
         self._groups.setdefault(name, Group()).members[channel] = box
         return is_new
 
@@ -361,7 +404,7 @@ class Router:
         group = self._groups.get(name)
         if group is None or channel not in group.members:
             return
-        del group.members.pop(channel).groups[name]
+        group.members.pop(channel).groups.remove(name)
         if not group.members:
             del self._groups[name]
             if group.listening is not None:
@@ -381,14 +424,17 @@ class Router:
             with self._lock:
                 box = self._box(channel)
                 box.waiters = [waiter for waiter in box.waiters if not waiter.get_loop().is_closed()]
-                is_abandoned = box.is_abandoned
-                ended = [name for name, at in box.groups.items() if is_abandoned or at < now - self._layer.group_expiry]
-                for name in ended:
-                    self._leave(name, channel)
-                if not (box.groups or box.messages or box.waiters) and box.used_at < now - self._layer.expiry:
-                    del self._boxes[channel]
+                if box.has_consumer:
+                    ended = []
+                else:
+                    is_over = box.has_missed_message or box.used_at < now - self._layer.group_expiry
+                    ended = sorted(box.groups) if is_over else []
+                    for name in ended:
+                        self._leave(name, channel)
+                    if not (box.groups or box.messages) and box.used_at < now - self._layer.expiry:
+                        del self._boxes[channel]
             if ended:
-                reason = "a message expired unread" if is_abandoned else "group_expiry has passed"
+                reason = "a message expired unread" if box.has_missed_message else "group_expiry has passed"
                 _log.info("channel %s has left %s: %s", channel, ", ".join(ended), reason)
             await self._count_work(1 + 10 * len(ended))  # closing a listener sends a command
 
@@ -421,16 +467,17 @@ class Router:
         if arrived_at < _clock.monotonic() - self._layer.expiry:
             return  # this bounds the backlog
         members = group.members.copy()
-        envelope = self.encode(message, arrived_at, len(members))
-        joined_after = arrived_at - self._layer.group_expiry
+        envelope = self._encode(message, arrived_at, len(members))
+        used_after = arrived_at - self._layer.group_expiry
         full = 0
         for channel, box in members.items():
-            if box.groups.get(name, -inf) >= joined_after and not self.deliver(channel, envelope):
+            is_member = name in box.groups and (box.has_consumer or box.used_at >= used_after)
+            if is_member and not self.deliver(channel, envelope):
                 full += 1
             await self._count_work(1)
         if full:
             _log.info("%d of %d channels are full, and miss a message to group %s", full, len(members), name)
-        await self._count_work(len(envelope.data) // BYTES_PER_DELIVERY)
+        await self._count_work(len(envelope.content) // BYTES_PER_DELIVERY)
 
     def _on_request(self, request: list[Any]) -> None:
         action, *arguments = request
@@ -440,10 +487,10 @@ class Router:
             self._enqueue(self._apply_change, action, *arguments)
 
     async def _send_here(self, channel: str, message: Message, arrived_at: float) -> None:
-        envelope = self.encode(message, arrived_at)
+        envelope = self._encode(message, arrived_at)
         if not self.deliver(channel, envelope):
             _log.info("channel %s is full, and misses a message from another process", channel)
-        await self._count_work(len(envelope.data) // BYTES_PER_DELIVERY)
+        await self._count_work(len(envelope.content) // BYTES_PER_DELIVERY)
 
     async def _apply_change(self, action: str, group: str, channel: str, token: str | None = None) -> None:
         """Apply what another process has requested. Releases up to 0.9 send no token, and expect no confirmation."""
@@ -457,8 +504,9 @@ class Router:
 
     async def _confirm(self, action: str, group: str, channel: str, token: str | None) -> None:
         await retry(self._location, partial(self._listen, group))
-        if token is not None:
-            await retry(self._location, lambda: self._changes.remove((self.id, group, channel), (action, token)))
+        changes = self._changes
+        if token is not None and changes is not None:
+            await retry(self._location, lambda: changes.remove((self.id, group, channel), (action, token)))
             self._confirming.discard(token)
 
     def _on_gap(self) -> None:
@@ -467,12 +515,13 @@ class Router:
             "They stay in their groups",
             self._location.setting,
         )
-        self._enqueue(self._recover_changes)
+        if self._changes is not None:
+            self._enqueue(self._recover_changes, self._changes)
 
-    async def _recover_changes(self) -> None:
+    async def _recover_changes(self, changes: Changes) -> None:
         """Apply the changes whose events were missed, before any later message is delivered."""
         applied = set(self._confirming)
-        missed = await retry(self._location, lambda: self._changes.items(prefix=(self.id,)))
+        missed = await retry(self._location, lambda: changes.items(prefix=(self.id,)))
         for (_, group, channel), (action, token) in missed:
             if token not in applied:
                 await self._apply_change(action, group, channel, token)
@@ -511,6 +560,17 @@ def owner_of(channel: str) -> str | None:
     """Return the id of the process that owns a channel, or None if the channel is a queue."""
     name, mark, _ = channel.partition("!")
     return name.rpartition(".")[2] if mark else None
+
+
+def _normalize(message: Mapping[str, Any], keep: Callable[[type], bool]) -> Message:
+    plain: Message = plain_value(dict(message), keep)
+    _tuples_to_lists(plain)
+    return plain
+
+
+def _is_plain_enum(kind: type) -> bool:
+    """Whether a class has enum members that are not also text, bytes or numbers."""
+    return issubclass(kind, Enum) and bool(kind.__members__) and not issubclass(kind, str | bytes | int | float)
 
 
 def _tuples_to_lists(container: Any) -> None:
