@@ -68,7 +68,7 @@ SWEEP_SECONDS_MAX: Final = 60.0
 
 
 class Settings(Protocol):
-    """What a router reads from its layer."""
+    """The settings that a router reads from its layer."""
 
     expiry: float
     group_expiry: float
