@@ -28,6 +28,7 @@ from copycat.plugins import Location
 from copycat.util.waiting import Backoff
 
 pytest.importorskip("django")
+from django.contrib.sessions.backends.cache import SessionStore
 from django.test import override_settings
 
 from copycat.django import Cache, LockedCommand, live_copy, stale
@@ -71,8 +72,8 @@ def late_removals() -> Iterator[None]:
         yield
 
 
-def call(cache: Cache, name: str, *arguments: Any) -> Any:
-    result = getattr(cache, name)(*arguments)
+def call(target: object, name: str, *arguments: Any) -> Any:
+    result = getattr(target, name)(*arguments)
     return asyncio.run(result) if asyncio.iscoroutine(result) else result
 
 
@@ -83,6 +84,26 @@ def test_deletions_raise_in_an_outage(cache: Cache) -> None:
         for name, each in arguments.items():
             with pytest.raises(ConnectError):
                 call(cache, name, *each)
+
+
+@pytest.mark.parametrize("name", ["delete", "adelete"])
+def test_a_deletion_that_has_raised_takes_effect_after_the_outage(cache: Cache, entries, name: str) -> None:
+    with late_removals():
+        with outage(), pytest.raises(ConnectError):
+            call(cache, name, "price")
+        assert cache.get("price") is None
+
+    wait_until(lambda: entries.get(":1:price") is None)
+
+
+@pytest.mark.parametrize("name", ["create", "acreate"])
+def test_the_cache_session_engine_of_django_tries_only_one_key_in_an_outage(cache: Cache, name: str) -> None:
+    session = SessionStore()
+    session._cache = cache
+    with outage(), pytest.raises(ConnectError):
+        call(session, name)
+    with outage():
+        assert cache.add("new", 1) is call(cache, "aadd", "new", 1) is False
 
 
 WRITES: dict[str, Callable[[Cache], object]] = {
@@ -341,7 +362,7 @@ def test_a_locked_command_does_not_take_an_outage_for_another_holder(place: Loca
             assert run() == "done"
         with (
             patch.object(DistributedLock, "hold", side_effect=NoAnswerError("no answer")),
-            patch("copycat.django.apps.time", monotonic=itertools.count(step=10).__next__),
+            patch("copycat.django.apps.monotonic", itertools.count(step=10).__next__),
             pytest.raises(NoAnswerError),
         ):
             run()

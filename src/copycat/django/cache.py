@@ -7,7 +7,8 @@ Each operation is written once, as something to await. Django's two methods for 
 most are one command, whose future is all that there is to wait for: a task would cost a tenth more.
 
 A cache may forget anything at any time, but must not serve what was deleted or replaced. While the cluster is
-unreachable, reads miss and deletions raise. A write that fails does not raise, and marks its key in `StaleKeys`.
+unreachable, reads miss and deletions raise. A write that fails does not raise. It marks its key in `StaleKeys`, and so
+does `delete`.
 
 A large value is several entries, its `Parts`, and its key holds a reference to them. The state machine removes the
 parts with the reference.
@@ -20,9 +21,11 @@ from asyncio import gather
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
+from functools import partial
 from numbers import Number
 from typing import Any, Final, TypeVar
 
+from django.contrib.sessions.backends.cache import KEY_PREFIX as SESSION_PREFIX
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache, get_key_func
 
 from copycat.django.apps import cache_location
@@ -358,11 +361,13 @@ class Cache(BaseCache):
         name = self._key(key, version)
         data = stored(value)
         lifetime = self._lifetime(timeout)
-        return self._wait(False, self._add, name, data, lifetime, keys=(name,), is_plain=not self._is_large(data))
+        call = self._call if _is_session(key) else partial(self._wait, False)
+        return bool(call(self._add, name, data, lifetime, keys=(name,), is_plain=not self._is_large(data)))
 
     async def aadd(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         name = self._key(key, version)
-        return await self._reach(False, self._add, name, stored(value), self._lifetime(timeout), keys=(name,))
+        call = self._acall if _is_session(key) else partial(self._reach, False)
+        return bool(await call(self._add, name, stored(value), self._lifetime(timeout), keys=(name,)))
 
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
         return _loaded(self._found(self._key(key, version)), default)
@@ -442,16 +447,28 @@ class Cache(BaseCache):
         return _counted(key, total if is_written else None)
 
     def delete(self, key: Any, version: int | None = None, prefix: str | None = None) -> bool:
-        """Delete an entry. As in django-redis, `prefix` takes the place of `KEY_PREFIX`."""
+        """Delete an entry. As in django-redis, `prefix` takes the place of `KEY_PREFIX`.
+
+        In an outage this raises, and the entry is still removed later. The session engine `cached_db` needs that: it
+        has deleted its row by then, so a second logout finds no session and deletes nothing.
+        """
         if prefix is None:
             name = self._key(key, version)
         else:
             name = stored_key(self.key_func(key, prefix, self.version if version is None else version))
-        return bool(self._call(self._delete, name, keys=(name,), is_plain=True))
+        try:
+            return bool(self._call(self._delete, name, keys=(name,), is_plain=True))
+        except self._forgiven:
+            self._stale.add([name], self._entries)
+            raise
 
     async def adelete(self, key: Any, version: int | None = None) -> bool:
         name = self._key(key, version)
-        return bool(await self._acall(self._delete, name, keys=(name,)))
+        try:
+            return bool(await self._acall(self._delete, name, keys=(name,)))
+        except self._forgiven:
+            self._stale.add([name], self._entries)
+            raise
 
     def has_key(self, key: Any, version: int | None = None) -> bool:
         return self._found(self._key(key, version)) is not None
@@ -606,6 +623,12 @@ def stored(value: Any) -> Stored:
     if value.__class__ is int and _is_counter(value):
         return int(value)
     return pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
+
+
+def _is_session(key: object) -> bool:
+    """Whether a key belongs to Django's session engine `cache`. For these keys, `add` raises in an outage: the engine
+    takes False for a collision and tries 10,000 other keys, which would block the request for minutes."""
+    return isinstance(key, str) and key.startswith(SESSION_PREFIX)
 
 
 def _is_counter(number: object) -> bool:
