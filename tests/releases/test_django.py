@@ -90,4 +90,13 @@ def test_both_releases_exclude_each_other_and_share_their_entries(
     cache.set("theirs", "small")
     old("cache.set('ours', 'small')")
     is_upgraded = request.node.callspec.params["server"] == "new"
-    assert cache._location.handle("django/cache", DistributedCache).size() == (2 if is_upgraded else 20)
+    entries = cache._location.handle("django/cache", DistributedCache)
+    assert entries.size() == (2 if is_upgraded else 20)
+
+    cache.clear()
+    for delete in (cache.delete, cache.delete_pattern, lambda key: cache.set(key, 1, 0)):
+        cache.set("large", b"x" * (1 << 20))
+        cache.set("large", b"y" * (1 << 20))
+        assert entries.size() == 10
+        delete("large")
+        assert entries.size() == 0

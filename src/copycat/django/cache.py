@@ -10,8 +10,8 @@ A cache may forget anything at any time, but must not serve what was deleted or 
 unreachable, reads miss and deletions raise. A write that fails does not raise. It marks its key in `StaleKeys`, and so
 does `delete`.
 
-A large value is several entries, its `Parts`, and its key holds a reference to them. The state machine removes the
-parts with the reference.
+A large value is several entries, its `Parts`, and its key holds a reference to them. From level 5, the state
+machine removes the parts with the reference. A client cannot see the level, so deletions and large writes do it too.
 """
 
 import pickle
@@ -220,7 +220,7 @@ class Cache(BaseCache):
         if lifetime == 0:
             return self._delete(entries, key)
         if self._is_large(value):
-            return self._split(entries, entries.put, key, value, lifetime)
+            return self._with_old_parts(entries, key, partial(self._split, entries, entries.put, key, value, lifetime))
         writing: Awaitable[object] = entries.put(key, value, ttl=lifetime)
         return writing
 
@@ -282,12 +282,12 @@ class Cache(BaseCache):
         return found
 
     def _delete(self, entries: Any, key: str) -> Awaitable[object]:
-        removing: Awaitable[object] = entries.remove(key)
-        return removing
+        remove: Callable[[], Awaitable[object]] = partial(entries.remove, key)
+        return self._with_old_parts(entries, key, remove) if self._has_parts else remove()
 
     async def _delete_many(self, entries: Any, keys: list[str]) -> None:
         for first in range(0, len(keys), BATCH_SIZE):
-            await gather(*map(entries.remove, keys[first : first + BATCH_SIZE]))
+            await gather(*(self._delete(entries, key) for key in keys[first : first + BATCH_SIZE]))
 
     async def _keys(self, entries: Any, prefix: str, matches: Callable[[str], bool]) -> list[str]:
         return [key async for key in entries.keys(prefix) if matches(key) and not Parts.name_of(key)]
@@ -330,6 +330,13 @@ class Cache(BaseCache):
 
         kept: bool = await self._parts(entries).write(value, refer, ttl=lifetime)
         return kept
+
+    async def _with_old_parts(self, entries: Any, key: str, write: Callable[[], Awaitable[T]]) -> T:
+        """Replace or remove an entry, and then its parts. Below level 5, the state machine leaves them."""
+        old, result = await gather(entries.get(key), write())
+        if name := _name_in(old):
+            await self._parts(entries).remove(name)
+        return result
 
     async def _joined(self, entries: Any, key: str, value: Stored | None) -> Any:
         """Return a value that was found, or the large one for which it stands; None if that lacks a part."""
@@ -397,7 +404,8 @@ class Cache(BaseCache):
         name = self._key(key, version)
         data = stored(value)
         operation = self._set_if_present if xx else self._set
-        is_written = self._write(operation, name, data, self._lifetime(timeout), is_plain=not self._is_large(data))
+        lifetime = self._lifetime(timeout)
+        is_written = self._write(operation, name, data, lifetime, is_plain=lifetime != 0 and not self._is_large(data))
         return is_written if xx else None
 
     async def aset(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> None:
@@ -457,7 +465,7 @@ class Cache(BaseCache):
         else:
             name = stored_key(self.key_func(key, prefix, self.version if version is None else version))
         try:
-            return bool(self._call(self._delete, name, keys=(name,), is_plain=True))
+            return bool(self._call(self._delete, name, keys=(name,), is_plain=not self._has_parts))
         except self._forgiven:
             self._stale.add([name], self._entries)
             raise
