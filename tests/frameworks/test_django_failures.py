@@ -130,6 +130,19 @@ def test_the_entry_that_a_write_could_not_replace_is_not_read_and_is_removed_lat
     assert entries.get(":1:other") == 1
 
 
+def test_caches_that_spell_one_location_differently_share_their_stale_keys(cache, place, tmp_path) -> None:
+    (tmp_path / "link").symlink_to(str(place))
+    other = Cache(str(tmp_path / "link"), {"OPTIONS": {"PATH": cache._path}})
+    with late_removals():
+        with outage():
+            cache.set("price", 20)
+        assert other.get("price") is None
+        other.set("price", 30)
+
+    wait_until(lambda: not cache._stale._is_retrying)
+    assert other.get("price") == 30
+
+
 def test_no_call_finds_a_stale_entry(cache: Cache) -> None:
     finds: list[Callable[[], object]] = [
         lambda: cache.ttl("price"),

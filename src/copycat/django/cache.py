@@ -90,7 +90,7 @@ class Cache(BaseCache):
         self._path: str = options.get("PATH", PATH)
         self._limit: int | None = options.get("LIMIT")
         self._has_copy = bool(options.get("LIVE_COPY"))
-        self._stale = StaleKeys.of(self._location, options.get("OPEN") or {}, self._path)
+        self._stale = StaleKeys.of(self._location, self._path)
         reverse = params.get("REVERSE_KEY_FUNCTION")
         self._reverse_key: Callable[[str], Any] | None = reverse and get_key_func(reverse)
 

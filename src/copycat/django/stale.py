@@ -13,7 +13,7 @@ import logging
 import os
 import threading
 from asyncio import gather
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable
 from itertools import islice
 from typing import Any, Final
 
@@ -49,9 +49,9 @@ class StaleKeys:
         self._is_retrying = False
 
     @staticmethod
-    def of(location: Location, options: Mapping[str, Any], path: str) -> "StaleKeys":
+    def of(location: Location, path: str) -> "StaleKeys":
         """Return the instance that all threads share. Unlike `Location.once`, this needs no open location."""
-        key = str(location), repr(sorted(options.items())), path  # the options may name a namespace
+        key = location._key, path  # the same for all spellings of a location
         return _instances.get(key) or _instances.setdefault(key, StaleKeys(location, path))
 
     def __contains__(self, key: str) -> bool:
@@ -159,7 +159,7 @@ def _size_of(key: str) -> int:
     return OVERHEAD_BYTES + len(key) * (1 if key.isascii() else 4)
 
 
-_instances: Final[dict[tuple[str, str, str], StaleKeys]] = {}
+_instances: Final[dict[tuple[object, str], StaleKeys]] = {}
 
 
 def _reset_after_fork() -> None:
