@@ -123,8 +123,9 @@ def plain_value(value: Any, keep: Callable[[type], bool] | None = None) -> Any:
 
     Args:
         value: The value, which is not changed.
-        keep: Tells whether to leave the instances of a class as they are. Pass `serializer.is_registered`, so that the
-            types which an application has registered arrive as those types.
+        keep: Tells whether to leave the instances of a class and its subclasses as they are, with all that they
+            contain. Use it for the types that an application has registered. `serializer.is_registered` alone also
+            keeps `OrderedDict` and `bytearray`, which every serializer knows.
 
     Raises:
         SerializationError: The value is nested too deeply, or contains itself.
