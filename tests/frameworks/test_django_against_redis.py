@@ -435,7 +435,7 @@ IN_AN_OUTAGE: dict[str, tuple[tuple[Any, ...], Any, Any]] = {
     "set": ((2,), None, GONE),
     "set_many": ((), list, GONE),
     "touch": ((2000,), False, GONE),
-    "delete": ((), RAISES, KEPT),
+    "delete": ((), RAISES, GONE),
     "delete_many": ((), RAISES, KEPT),
     "clear": ((), RAISES, KEPT),
 }
