@@ -9,6 +9,7 @@ import pytest
 from copycat.blocking import DistributedMap
 from copycat.errors import ConfigurationError, NoLeaderError
 from copycat.plugins import Location
+from copycat.util.waiting import Backoff
 from tests.releases.released import released
 
 celery = pytest.importorskip("celery")
@@ -65,7 +66,7 @@ class Site:
 
 @pytest.fixture
 def site(place, url):
-    for path in (schedule.SENT, schedule.OWNERS, schedule.FORGOTTEN):
+    for path in (schedule.SENT, schedule.OWNERS):
         place.handle(path, DistributedMap).clear()
     site = Site(url)
     yield site
@@ -73,15 +74,25 @@ def site(place, url):
         beat.close()
 
 
-def test_an_entry_that_comes_back_waits_for_its_time(site, place):
+def test_an_entry_that_comes_back_waits_for_its_time(site):
     site.deploy("invoices", "report")
     site.deploy("report")
-    assert list(place.handle(schedule.SENT, DistributedMap).keys()) == ["report"]
     site.advance(10)
 
     assert site.deploy("invoices", "report") == ["report"]
     site.advance(1)
     assert site.deploy("invoices") == ["invoices"]
+
+
+def test_nothing_remains_of_a_forgotten_entry_in_the_end(site, place, monkeypatch):
+    site.deploy("invoices", "report")
+    monkeypatch.setattr(schedule, "FORGOTTEN_SECONDS", 0.01)
+    site.deploy("report")
+
+    pauses = Backoff(0.01)
+    for path in (schedule.SENT, schedule.OWNERS):
+        while list(place.handle(path, DistributedMap).keys()) != ["report"]:
+            pauses.block()
 
 
 def test_an_entry_is_forgotten_when_it_leaves_the_schedule_of_a_running_beat(site):
@@ -241,6 +252,7 @@ def test_a_beat_of_the_previous_release_and_a_new_one_never_both_send(tmp_path):
         site.advance(1)
         assert [tell_old(site.now), site.run(new)] == [[], ["report"]]
         new.close()
+        site.deploy()  # which forgets the entry, while the old beat still has it
         assert tell_old(site.now) == []
         site.advance(1)
         assert [site.run(new), tell_old(site.now)] == [[], ["report"]]

@@ -22,7 +22,6 @@ _log = logging.getLogger(__name__)
 LOCK: Final = "celery/beat"
 SENT: Final = "celery/sent"
 OWNERS: Final = "celery/owners"
-FORGOTTEN: Final = "celery/forgotten"
 
 ASK_SECONDS: Final = 1.0
 """How often the others ask whether they are to send."""
@@ -110,42 +109,37 @@ class Scheduler(beat.Scheduler):
         return self._place.handle(SENT + self._suffix, DistributedMap[str, datetime])
 
     @property
-    def _forgotten(self) -> DistributedMap[str, datetime]:
-        """The times that `_sent` had for the entries that were removed from it."""
-        return self._place.handle(FORGOTTEN + self._suffix, DistributedMap[str, datetime])
+    def _owners(self) -> DistributedMap[str, list[str]]:
+        """The map of the applications that have each entry. An entry with an empty list is forgotten."""
+        return self._place.handle(OWNERS + self._suffix, DistributedMap[str, list[str]])
 
     def _load(self) -> None:
         """Read when each entry was sent last, and record the entries that are new or have left the schedule."""
         entries = {stored_key(name): entry for name, entry in self.schedule.items()}
         sent = self._sent.get_many(entries)
-        forgotten = self._forgotten.get_many(entries.keys() - sent.keys())
+        owners = dict(self._owners.items())
         for key, entry in entries.items():
             when = sent.get(key)
-            if when is None:  # its time counts from the start of this beat, also if the next beat sends it
-                when = entry.last_run_at.astimezone(UTC)
-                when = max(when, forgotten.get(key, when))  # another beat may have sent it since that start
+            if when is None or owners.get(key) == []:
+                # The time of a new entry counts from the start of this beat, unless another has sent it since then.
+                start = entry.last_run_at.astimezone(UTC)
+                when = max(start, when or start)
                 self._sent.put(key, when, guard=self._held)
+            if self._owner not in owners.get(key, ()):
+                self._owners.put(key, [*owners.get(key, ()), self._owner], guard=self._held)
             entry.last_run_at = when.astimezone(self.app.timezone)  # where summer time ends, too
-        self._update_owners(set(entries))
+        for key in owners.keys() - entries.keys():
+            if self._owner in owners[key]:
+                self._disown(key, [owner for owner in owners[key] if owner != self._owner])
         self._heap = None  # to be made of these
         self._loaded = set(self.schedule)
 
-    def _update_owners(self, keys: set[str]) -> None:
-        """Record that this application has exactly these entries, and forget those that no application has now."""
-        owners = self._place.handle(OWNERS + self._suffix, DistributedMap[str, list[str]])
-        before = dict(owners.items())
-        for key in keys:
-            if self._owner not in before.get(key, ()):
-                owners.put(key, [*before.get(key, ()), self._owner], guard=self._held)
-        for key in before.keys() - keys:
-            others = [owner for owner in before[key] if owner != self._owner]
-            if not others:
-                if (when := self._sent.get(key)) is not None:
-                    self._forgotten.put(key, when, ttl=FORGOTTEN_SECONDS, guard=self._held)
-                    self._sent.remove(key, guard=self._held)
-                owners.remove(key, guard=self._held)
-            elif others != before[key]:
-                owners.put(key, others, guard=self._held)
+    def _disown(self, key: str, others: list[str]) -> None:
+        """Leave an entry to the other applications that have it, or forget it if there are none."""
+        # The time stays for a while. Without it, a waiting beat of 0.9 would send the entry again when it takes over.
+        if not others and (when := self._sent.get(key)) is not None:
+            self._sent.put(key, when, ttl=FORGOTTEN_SECONDS, guard=self._held)
+        self._owners.put(key, others, ttl=None if others else FORGOTTEN_SECONDS, guard=self._held)
 
     def _check_that_entries_are_sent(self) -> None:
         """Warn of entries that the sending beat does not know, or that were due at two checks in a row."""
