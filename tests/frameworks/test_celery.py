@@ -61,9 +61,10 @@ def app(place: Location) -> Iterator[Any]:
     celery.signals.setup_logging.connect(keep_logging)
     with start_worker(app, pool="solo", perform_ping_check=False, shutdown_timeout=SOON) as worker:
         assert worker.consumer.task_consumer.channel._pool.room == 1
+        assert copycat_celery.role.is_worker_or_beat()
         yield app
     celery.signals.setup_logging.disconnect(keep_logging)
-    copycat_celery.role._roles.clear()  # the test worker of Celery ends without `worker_shutdown`
+    assert not copycat_celery.role.is_worker_or_beat()  # so that `delay()` fails fast again
 
 
 def test_who_waits_for_a_task_has_its_result(app: Any) -> None:

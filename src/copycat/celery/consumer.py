@@ -17,13 +17,12 @@ from contextlib import suppress
 from functools import partial
 from math import inf
 from typing import Any, Final, cast
-from weakref import WeakKeyDictionary
 
 from celery.app.task import Context
-from celery.signals import celeryd_init
 
 from copycat.celery.messages import Message
 from copycat.celery.queues import Item, Queue
+from copycat.celery.role import has_queues_option
 from copycat.coordination import HeldItem
 from copycat.errors import (
     ClosedError,
@@ -348,16 +347,6 @@ class Consumer:
                 await parts.remove(name)
 
 
-_has_queues_option: Final[WeakKeyDictionary[Any, bool]] = WeakKeyDictionary()
-"""Whether each worker was started with `--queues`."""
-
-
-@celeryd_init.connect
-def _note_queues_option(instance: Any = None, options: Any = None, **others: object) -> None:
-    if instance is not None:
-        _has_queues_option[instance] = bool(options.get("queues"))
-
-
 class Pool:
     """The pool of the worker that gets its messages by this callback of kombu's. Other programs have none.
 
@@ -379,7 +368,7 @@ class Pool:
     def queue_order_strategy(self) -> str:
         """The default order of queues: that of `--queues` if the worker has this option, and otherwise in turn."""
         worker = self._worker
-        is_ordered = False if worker is None else _has_queues_option.get(worker.controller)
+        is_ordered = False if worker is None else has_queues_option(worker.controller)
         if is_ordered is None:
             # The signal was missed. In older Celery releases, `--exclude-queues` sets this attribute too.
             is_ordered = worker.app.amqp.queues._consume_from is not None

@@ -1,35 +1,58 @@
 """The role of this process: a worker or a beat waits through an outage, and any other program fails fast."""
 
-import threading
+from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 from celery import signals
+from celery.bootsteps import TERMINATE
 
 _roles: set[str] = set()
+"""The roles that last as long as the process."""
+
+_workers: Final[WeakKeyDictionary[Any, bool | None]] = WeakKeyDictionary()
+"""The workers of this process, and whether each was started with `--queues`."""
 
 
 def is_worker_or_beat() -> bool:
-    """Return whether this process is a Celery worker, a process of a worker's pool, or a beat.
+    """Return whether this process runs a Celery worker, belongs to a worker's pool, or is a beat.
 
     Ask at each call, because Celery creates connections and backends before it announces the role of the process.
     """
-    return bool(_roles)
+    # `keyrefs` returns a copy, so another thread may start a worker meanwhile.
+    return bool(_roles) or any(_is_running(worker()) for worker in _workers.keyrefs())
 
 
-# With settings alone, Celery may import this module after the first of these signals. A pool process that was spawned
-# instead of forked gets only `worker_process_init`.
+def has_queues_option(worker: Any) -> bool | None:
+    """Return whether a worker was started with `--queues`, or None if Celery has not announced its options."""
+    return _workers.get(worker)
+
+
+def _is_running(worker: Any) -> bool:
+    # A program that embeds a worker, such as a test suite, continues without it. A cold shutdown sends no signal.
+    blueprint = getattr(worker, "blueprint", None)
+    return worker is not None and (blueprint is None or blueprint.state != TERMINATE)
+
+
 @signals.celeryd_init.connect
+def _command_started(instance: Any = None, options: Any = None, **others: object) -> None:
+    if instance is not None:
+        _workers[instance] = bool(options.get("queues"))
+
+
 @signals.worker_init.connect
+def _worker_started(sender: Any, **options: object) -> None:
+    _workers.setdefault(sender, None)
+
+
+@signals.worker_ready.connect  # with settings alone, Celery may import this module after the earlier signals
+def _consumer_started(sender: Any, **options: object) -> None:
+    _workers.setdefault(sender.controller, None)
+
+
 @signals.worker_process_init.connect
-@signals.worker_ready.connect
-def _worker_started(**options: object) -> None:
-    _roles.add("worker")
-
-
-@signals.worker_shutdown.connect
-def _worker_stopped(**options: object) -> None:
-    # A worker on another thread is embedded in a program, such as a test suite, that continues without it.
-    if threading.current_thread() is not threading.main_thread():
-        _roles.discard("worker")
+def _pool_process_started(**options: object) -> None:
+    if not is_worker_or_beat():  # it was spawned. The solo pool sends this signal in the worker's own process
+        _roles.add("worker")
 
 
 @signals.beat_init.connect
