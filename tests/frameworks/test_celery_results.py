@@ -118,6 +118,23 @@ def test_a_group_that_is_ready_is_joined_without_reading_again(url, monkeypatch)
     assert group.join_native(timeout=0) == [1]
 
 
+def test_a_program_can_replace_the_method_get_of_celery(url, monkeypatch):
+    app = application(url)
+    result = app.AsyncResult("last", parent=app.AsyncResult("first"))
+    monkeypatch.setattr(celery.result.AsyncResult, "get", lambda result, **options: options)
+
+    assert result.get(timeout=0.01) == {"timeout": 0.01}
+
+
+@pytest.mark.parametrize("error", [ValueError, TimeoutError])
+def test_a_wait_for_a_chain_raises_the_error_of_an_earlier_task_at_once(url, error):
+    app = application(url)
+    app.backend.mark_as_failure("earlier", error("no such order"))
+
+    with pytest.raises(error, match="no such order"):
+        app.AsyncResult("later", parent=app.AsyncResult("earlier")).get(timeout=0)
+
+
 def waits(app):
     """Return results of each kind for which a caller can wait."""
     return [

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from contextvars import ContextVar
-from functools import partial, wraps
+from functools import partial
 from math import inf
 from threading import Event
 from time import sleep
@@ -19,7 +19,7 @@ from typing import Any, Final, TypeVar
 
 from celery.backends.base import KeyValueStoreBackend
 from celery.exceptions import TimeoutError
-from celery.result import ResultSet
+from celery.result import AsyncResult, ResultSet
 from celery.states import EXCEPTION_STATES, FAILURE, PENDING, READY_STATES, SUCCESS
 from kombu.exceptions import EncodeError
 from kombu.utils.encoding import bytes_to_str
@@ -102,7 +102,7 @@ class Backend(KeyValueStoreBackend):
         self._lifetime = self._ttl(self.expires)
         self._failure_lifetime = self._ttl(app.conf.get("result_failure_expires"))
         self._chord_lifetime = self._ttl(app.conf.get("result_chord_expires"))
-        _bound_parent_check(app.AsyncResult)
+        app.AsyncResult._maybe_reraise_parent_error = _check_parents  # each application has its own subclass
 
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
         # The copy belongs to the current application of the thread that unpickles it, which may have no settings.
@@ -488,27 +488,20 @@ def _read(read: Callable[[], T]) -> T:
         sleep(min(rest, RETRY_SECONDS))
 
 
-def _bound_parent_check(result_class: Any) -> None:
-    """Make `get` of an application's `AsyncResult` wait through an outage, within its timeout, also for a chain.
+def _check_parents(result: Any) -> None:
+    """Raise the error of an earlier task of a chain, as Celery does, but leave an outage to the wait that follows.
 
-    Celery reads the states of the earlier tasks before it passes the timeout to the backend, and offers no hook there.
+    `AsyncResult.get` calls this once before it passes its timeout to the backend, and then repeatedly during the wait.
     """
-    get = result_class.get
-    if getattr(get, "waits_for_copycat", False):
+    if _deadline.get() is not None:
+        AsyncResult._maybe_reraise_parent_error(result)
         return
-
-    @wraps(get)
-    def get_when_reachable(result: Any, timeout: float | None = None, *arguments: Any, **options: Any) -> Any:
-        if result.parent and not result.ignored and result._cache is None and isinstance(result.backend, Backend):
-            deadline = _deadline_after(timeout)
-            with _waiting_until(deadline):
-                _read(lambda: _results(result.backend._place).is_empty())
-            timeout = timeout and max(0.0, deadline - monotonic())
-        return get(result, timeout, *arguments, **options)
-
-    vars(get_when_reachable)["waits_for_copycat"] = True
-    result_class.get = get_when_reachable
-    result_class.wait = get_when_reachable
+    try:
+        with _waiting_until(monotonic()):
+            AsyncResult._maybe_reraise_parent_error(result)
+    except TimeoutError as error:
+        if not isinstance(error.__cause__, TROUBLE):  # a task has raised it
+            raise
 
 
 def _results(place: Location) -> DistributedMap[str, Any]:
