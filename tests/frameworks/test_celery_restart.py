@@ -17,7 +17,9 @@ from typing import Any
 
 import pytest
 
+from copycat.errors import CopycatError
 from copycat.plugins import Location
+from copycat.raft.client.options import TIMEOUT_SECONDS
 from copycat.testing.processes import clean_environment, free_ports
 from copycat.util.waiting import Backoff
 from tests.forked import Popen
@@ -209,6 +211,26 @@ def test_each_call_in_a_worker_waits_through_a_restart_and_has_the_result_that_i
         server.start()
 
         assert dict(zip(names, results, strict=True)) == expected
+
+
+def test_the_calls_of_a_worker_that_shuts_down_do_not_wait_through_an_outage(
+    server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("copycat.celery.role._roles", {"worker"})
+    app = application({"broker_url": server.url, "broker_transport_options": {"socket_timeout": SOCKET_TIMEOUT}})
+    with app, app.connection() as connection:
+        listener = connection.Consumer(app.events.Receiver(connection).queue)  # its queue is a box, as for `control`
+        listener.consume()
+        dispatcher = app.events.Dispatcher(connection, buffer_while_offline=False)
+        server.stop()
+        try:
+            with ThreadPoolExecutor(1) as thread:
+                for event in ("worker-heartbeat", "worker-offline"):
+                    error = thread.submit(dispatcher.send, event).exception(timeout=TIMEOUT_SECONDS / 2)
+                    assert isinstance(error, kombu.exceptions.OperationalError | CopycatError)
+                thread.submit(listener.cancel).result(timeout=TIMEOUT_SECONDS / 2)
+        finally:
+            server.start()
 
 
 def test_workers_of_each_pool_and_beat_go_on_after_a_restart(server: Server, tmp_path: Path) -> None:

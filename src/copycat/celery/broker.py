@@ -39,7 +39,7 @@ from copycat.errors import (
     TooLargeError,
     TransportError,
 )
-from copycat.plugins import PATIENCE_SECONDS, Location, key_text
+from copycat.plugins import PATIENCE_SECONDS, TROUBLE, Location, key_text
 from copycat.util.clock import monotonic
 from copycat.util.loop_thread import Mailbox
 
@@ -54,6 +54,8 @@ ATTEMPTS: Final = 20
 """How often a message is delivered to workers that die with it, as with RabbitMQ."""
 TRANSIENT: Final = 1
 """The `delivery_mode` of events and of remote control."""
+STATUS_EVENTS: Final = ("worker.heartbeat", "worker.offline")
+"""The routing keys of events that do not wait through an outage: the worker could not shut down meanwhile."""
 
 ASIDE: Final = "celery/aside"
 ASIDE_SECONDS: Final = 30 * 86400.0
@@ -232,8 +234,10 @@ class CopycatChannel(virtual.Channel):
 
     def _is_for_box(self, queue: str, message: Payload) -> bool:
         """Send a message to the box of this name. Returns whether there is one, or was: its process may have gone."""
+        is_status = message["properties"].get("delivery_info", {}).get("routing_key") in STATUS_EVENTS
+        exchanges = Exchanges(self._transport.fail_fast_place) if is_status else self._exchanges
         try:
-            if self._exchanges.answer(queue, message):
+            if exchanges.answer(queue, message):
                 return True
         except TooLargeError:
             if OF_ONE_PROCESS.search(queue) and not self._queues.paths(queue):
@@ -430,11 +434,18 @@ class CopycatChannel(virtual.Channel):
         queue = self._tag_to_queue.pop(consumer_tag)
         self._transport._callbacks.pop(queue, None)
         if queue in self._exchanges.boxes:
-            self.queue_delete(queue)  # as RabbitMQ does with the queues of a connection
+            self._drop_box(queue)  # as RabbitMQ does with the queues of a connection
             return
         self._release(lambda consumer: consumer.cancel(queue))
         if queue in self._transport.transient and self._exchanges.leave(queue, self._reader(consumer_tag)):
             self.queue_delete(queue)  # it was the last one
+
+    def _drop_box(self, queue: str) -> None:
+        """Delete a box. A shutdown does not wait through an outage for this: the bindings end with the process."""
+        self.state.queue_bindings_delete(queue)
+        with suppress(*TROUBLE):
+            Exchanges(self._transport.fail_fast_place).unbind(queue)
+        self._exchanges.close_box(queue)
 
     def _set_aside(self, path: str, message: Payload, attempts: int) -> None:
         """Tell of a message at which workers died each time, and those who wait for its task."""
@@ -518,7 +529,7 @@ class CopycatTransport(virtual.Transport):
         if prefix := client.transport_options.get("global_keyprefix"):
             _tell_of_prefix(prefix)
         patience = client.transport_options.get("socket_timeout", PATIENCE_SECONDS)
-        self._fail_fast_place = Location(client.hostname, how, setting=SETTING, patience=patience)
+        self.fail_fast_place = Location(client.hostname, how, setting=SETTING, patience=patience)
         self.workplace = Location(client.hostname, how, setting=SETTING)  # its calls wait through a restart
         self.declared: dict[str, Declaration] = {}  # by queue
         self.transient: set[str] = set()  # those that go with their last reader
@@ -528,7 +539,13 @@ class CopycatTransport(virtual.Transport):
     @property
     def place(self) -> Location:
         """The location for the calls of this process: they fail fast unless it is a worker or a beat."""
-        return self.workplace if is_worker_or_beat() else self._fail_fast_place
+        return self.workplace if is_worker_or_beat() else self.fail_fast_place
+
+    def establish_connection(self) -> Any:
+        """Connect. With a list of URLs, a worker waits through an outage only at the last, so that it tries all."""
+        if self.client.hostname.removeprefix(SCHEME) in self.client.alt[:-1]:
+            _ = self.fail_fast_place.loop
+        return super().establish_connection()
 
     def driver_version(self) -> str:
         """The version of Copycat."""
