@@ -1,5 +1,7 @@
 """The URLs of Celery's broker and results: each spelling is shown as the program wrote it, and may be in a list."""
 
+import subprocess
+import sys
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, Final
@@ -7,6 +9,7 @@ from typing import Any, Final
 import pytest
 
 from copycat.plugins import Location
+from copycat.testing.processes import free_ports
 
 celery = pytest.importorskip("celery")
 kombu = pytest.importorskip("kombu")
@@ -69,3 +72,26 @@ def test_a_connection_switches_to_the_next_url_of_a_list(write: Callable[[list[s
         assert str(connection.transport.place) == str(Location(expected, setting="broker_url"))
         assert len(inspected(connection)["alternates"]) == 2
         connection.maybe_switch_next()
+
+
+def test_a_worker_does_not_wait_through_an_outage_while_it_has_another_url(
+    url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("copycat.celery.role._roles", {"worker"})
+    away = f"copycat://127.0.0.1:{free_ports(1)[0]}"
+    errors: list[Exception] = []
+    with kombu.Connection([away, url], transport_options={"socket_timeout": 0.05}) as connection:
+        connection.ensure_connection(lambda error, _: errors.append(error), max_retries=1, interval_start=0)
+
+        assert connection.as_uri() == url
+    assert "broker_url: no answer from" in str(errors[0])  # the words of a call that fails fast
+
+
+@pytest.mark.process
+def test_the_celery_command_loads_the_plug_in_only_for_its_urls() -> None:
+    program = "import sys, celery.bin.celery; print(*sys.modules)"
+
+    loaded = subprocess.check_output([sys.executable, "-c", program], text=True).split()
+
+    assert "copycat.celery.command" in loaded
+    assert "copycat.plugins" not in loaded
