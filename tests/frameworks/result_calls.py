@@ -189,7 +189,7 @@ def _group_then(app, case):
     group.then(lambda each: called.append("group"))
     group[0].then(lambda each: called.append(each.id))
     group.get(**_waiting(app, case.ids))
-    return called
+    return sorted(called)  # with Redis, their order depends on which result arrives last
 
 
 def _join_with_callback(app, case):
