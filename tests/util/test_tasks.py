@@ -9,8 +9,32 @@ from typing import Any
 import pytest
 
 from copycat.errors import ClosedError
-from copycat.util.tasks import HEAD_START_SECONDS, TaskOwner, side_by_side
+from copycat.util.tasks import HEAD_START_SECONDS, TaskOwner, shielded, side_by_side
 from tests.raft.client.loops import now, virtual
+
+
+async def test_a_shielded_future_has_the_outcome_of_the_inner_one() -> None:
+    inner = [asyncio.get_running_loop().create_future() for _ in range(3)]
+    outer = [shielded(each) for each in inner]
+    inner[0].set_result(7)
+    inner[1].set_exception(ClosedError("closed"))
+    inner[2].cancel()
+
+    await asyncio.wait(outer)
+
+    assert (outer[0].result(), outer[1].exception(), outer[2].cancelled()) == (7, inner[1].exception(), True)
+
+
+async def test_a_failure_behind_a_cancelled_shield_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:
+    inner = asyncio.get_running_loop().create_future()
+    shielded(inner).cancel()
+    await asyncio.sleep(0)
+
+    inner.set_exception(ClosedError("closed"))
+    await asyncio.sleep(0)
+    del inner
+
+    assert not caplog.records
 
 
 async def test_close_cancels_and_awaits_every_task() -> None:

@@ -41,7 +41,7 @@ from copycat.util.open_files import (
     stop_listening,
 )
 from copycat.util.options import Buildable
-from copycat.util.tasks import Way, side_by_side
+from copycat.util.tasks import Way, shielded, side_by_side
 
 _log = logging.getLogger(__name__)
 
@@ -92,7 +92,7 @@ class Names:
         known = self._known.get(address.host)
         try:
             async with asyncio.timeout(LOOK_UP_SECONDS if known is None else NEWEST_SECONDS):
-                return await asyncio.shield(self._look_up(address))
+                return await shielded(self._look_up(address))
         except (TimeoutError, socket.gaierror) as error:
             is_known_to_fail = isinstance(error, socket.gaierror) and error.errno != socket.EAI_AGAIN
             if known is None or is_known_to_fail:

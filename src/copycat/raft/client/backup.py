@@ -46,6 +46,7 @@ from copycat.raft.protocol.wire import (
 )
 from copycat.util.address import Address
 from copycat.util.loop_thread import on_own_thread
+from copycat.util.tasks import shielded
 
 PIECE_BYTES = 256 << 10
 BEGINNINGS_MAX = 5  # of the transfer; a cluster that changes its leader more often has other troubles
@@ -244,7 +245,7 @@ async def _beside(job: Callable[[], object]) -> None:
     """Run on a thread; when cancelled, wait until it has ended: a file must not be closed while it is written."""
     future = on_own_thread(job, "copycat-backup")
     try:
-        await asyncio.shield(future)
+        await shielded(future)
     except asyncio.CancelledError:
         await asyncio.wait([future])
         raise
