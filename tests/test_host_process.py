@@ -14,7 +14,10 @@ import pytest
 
 import copycat
 from copycat import blocking
+from copycat.errors import ConfigurationError
+from copycat.io.transport.local import LocalTransport
 from copycat.testing.processes import free_ports
+from copycat.util import deferred
 from tests.releases.interface import DOCUMENTED
 
 
@@ -85,6 +88,22 @@ def test_importing_every_public_name_changes_nothing_in_the_process() -> None:
     assert run(RECORD_IMPORTS, copycat.__path__[0], *DOCUMENTED, *plugins) == []
 
 
+BEFORE_GEVENT = """
+from copycat import blocking
+import warnings
+from gevent import monkey
+warnings.simplefilter("error", monkey.MonkeyPatchWarning)
+monkey.patch_all()
+print(0)
+"""
+
+
+def test_gevent_does_not_warn_if_it_patches_after_the_import() -> None:
+    pytest.importorskip("gevent")
+
+    assert run(BEFORE_GEVENT) == 0
+
+
 RECORD_LOOP = """
 import json, sys
 
@@ -136,6 +155,29 @@ def test_a_program_that_imports_copycat_before_asyncio_loads_only_small_modules_
 
     large = [name for name in loaded if name.startswith(("copycat.", "msgspec"))]
     assert [name for name in large if not name.startswith("copycat.util.")] == ["copycat.opening", "copycat.errors"]
+
+
+@pytest.mark.parametrize(
+    ("target", "options"),
+    [
+        ("copycat://", {}),
+        ("copycat://127.0.0.1:99999", {}),
+        ("copycat://127.0.0.1:1,127.0.0.1:1", {}),
+        ("copycat://127.0.0.1:1", {"tls": "a.pem", "transport": LocalTransport()}),
+        ("data", {"id": "b", "members": "a=127.0.0.1:1"}),
+        ("data", {"id": "b", "members": ["a=127.0.0.1:1"], "shared": True}),
+        ("data", {"id": "a", "members": iter(["a=127.0.0.1"])}),
+        ("data", {"id": "a", "members": "a=127.0.0.1:1", "tls_optional": True}),
+    ],
+)
+async def test_the_first_call_on_a_loop_refuses_bad_addresses_and_conflicting_options_at_once(
+    target: str, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(deferred, "_is_loaded", lambda _name: False)
+
+    with pytest.raises(ConfigurationError):
+        copycat.open(target, **options)
 
 
 USE_DEFERRED = """

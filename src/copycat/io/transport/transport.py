@@ -11,8 +11,8 @@ Every object here belongs to the event loop on which it was made, and is only ca
 
 import enum
 import os
+import ssl  # gevent warns about modules that import names from it before it is patched
 from collections.abc import Callable, Mapping
-from ssl import SSLContext
 from typing import Any, Protocol
 from urllib.parse import quote, unquote
 
@@ -22,7 +22,7 @@ from copycat.errors import ConnectError
 from copycat.util.address import Address
 from copycat.util.data_struct import DataStruct
 
-TlsSource = str | os.PathLike[str] | SSLContext
+TlsSource = str | os.PathLike[str] | ssl.SSLContext
 """A PEM file, a directory, or a context that the program has made itself."""
 
 SCHEME = "copycat:"
