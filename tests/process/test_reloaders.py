@@ -5,6 +5,7 @@ import signal
 import subprocess
 import sys
 import threading
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -76,6 +77,14 @@ def test_the_edited_job_runs_and_the_parent_takes_no_part(server: str, tmp_path:
     assert "resigning" not in output
 
 
+@pytest.fixture
+def _restore_sigterm() -> Iterator[None]:
+    handler = signal.getsignal(signal.SIGTERM)
+    yield
+    signal.signal(signal.SIGTERM, handler)
+
+
+@pytest.mark.usefixtures("_restore_sigterm")
 def test_a_leader_in_the_parent_of_a_reloader_resigns_once_another_candidate_waits(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -112,7 +121,25 @@ def test_a_leader_in_the_parent_of_a_reloader_resigns_once_another_candidate_wai
         assert not is_parent()
         monkeypatch.setattr(autoreload, "get_child_arguments", list)
         monkeypatch.setattr(autoreload.subprocess, "run", run_child)
-        autoreload.restart_with_reloader()
+        with pytest.raises(SystemExit):
+            autoreload.run_with_reloader(print)
     thread.join()
 
     assert "parent process of a reloader" in caplog.text
+    monkeypatch.setenv("RUN_MAIN", "true")
+    assert not is_parent()
+
+
+def test_the_parents_of_two_reloaders_take_turns_ever_more_rarely(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(waiting, "BEAT_SECONDS", 0.001)
+    monkeypatch.setattr(election, "may_have_reloader", lambda: True)
+    looks = threading.Semaphore(0)
+    monkeypatch.setattr(election, "is_reloader_parent", lambda: (True, looks.release())[0])
+    epochs: list[int] = []
+
+    with blocking.open() as cc:
+        for _ in range(2):
+            cc.create("job", DistributedLeaderElection).on_election(epochs.append)
+        assert all(looks.acquire(timeout=60) for _ in range(100))
+
+    assert 3 <= len(epochs) < 25

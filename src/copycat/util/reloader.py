@@ -4,12 +4,13 @@ Flask's and Django's servers run the program in a parent, which only restarts a 
 program has started in the parent keep running the code from before the first edit.
 """
 
+import os
+import signal
 import sys
-import threading
-from traceback import walk_stack
 from typing import Final
 
-RELOADERS: Final = ("werkzeug._reloader", "django.utils.autoreload")
+RELOADERS: Final = {"werkzeug._reloader": "WERKZEUG_RUN_MAIN", "django.utils.autoreload": "RUN_MAIN"}
+"""The module of each reloader, and the environment variable that it sets for its child."""
 
 
 def may_have_reloader() -> bool:
@@ -18,9 +19,6 @@ def may_have_reloader() -> bool:
 
 
 def is_reloader_parent() -> bool:
-    """Whether the main thread waits for the child of a reloader. No environment variable marks the parent."""
-    innermost = sys._current_frames().get(threading.main_thread().ident or 0)
-    return innermost is not None and any(
-        frame.f_code.co_name == "restart_with_reloader" and frame.f_globals.get("__name__") in RELOADERS
-        for frame, _ in walk_stack(innermost)
-    )
+    """Whether a reloader runs in this process, which is not its child. Each reloader installs a handler for SIGTERM."""
+    variable = RELOADERS.get(getattr(signal.getsignal(signal.SIGTERM), "__module__", ""))
+    return variable is not None and os.environ.get(variable) != "true"
