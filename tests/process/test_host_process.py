@@ -126,6 +126,81 @@ def test_a_handler_may_remove_the_directory_of_a_copycat_that_is_still_open(shar
     assert not (tmp_path / "data").exists()
 
 
+def test_a_replica_does_not_halt_between_the_removal_of_its_directory_and_the_last_handler(tmp_path: Path) -> None:
+    program = """
+        from copycat import blocking
+        from copycat.io.storage.storage import Storage
+        from copycat.util import waiting
+        waiting.BEAT_SECONDS = 0.01
+
+        @atexit.register
+        def remove():
+            shutil.rmtree("data")
+            looks, check = threading.Semaphore(0), Storage.check_place
+            Storage.check_place = lambda storage: (check(storage), looks.release())
+            print(looks.acquire(timeout=10))
+
+        blocking.open("data")
+        """
+    assert run(program, tmp_path) == ["True"]
+
+
+def test_an_interrupt_at_exit_skips_only_one_step(tmp_path: Path) -> None:
+    program = """
+        from copycat import blocking
+        from copycat.util.loop_thread import closing_at_exit
+        sys.unraisablehook = lambda failed: print(failed.exc_type.__name__, cc._bridge.is_closed)
+        cc = blocking.open("data")
+
+        def interrupt():
+            raise KeyboardInterrupt
+
+        closing_at_exit[interrupt] = None
+        """
+    assert run(program, tmp_path) == ["KeyboardInterrupt True"]
+
+
+def test_a_forked_child_of_multiprocessing_sends_its_started_writes(tmp_path: Path) -> None:
+    program = """
+        import multiprocessing
+        from copycat import blocking
+        blocking.bridge.EXIT_SECONDS = 50
+
+        def write():
+            entries = blocking.open("data").create("map", blocking.DistributedMap)
+            for key in range(10):
+                entries.start.put(key, 1)
+
+        multiprocessing.get_context("fork").Process(target=write).start()
+        """
+    run(program, tmp_path)
+    with blocking.open(tmp_path / "data") as cc:
+        assert cc.create("map", DistributedMap).size() == 10
+
+
+@needs_late_threads
+@pytest.mark.long
+@pytest.mark.parametrize("when", ["after_main", "atexit.register"])
+def test_a_shared_directory_is_taken_over_after_the_main_thread_has_ended(when: str, tmp_path: Path) -> None:
+    program = f"""
+        import subprocess
+        os.environ["COPYCAT_KEEPER"] = "0"
+        hold = "import copycat.blocking as b; b.open('data', shared=True); print(flush=True); input()"
+        holder = subprocess.Popen([sys.executable, "-c", hold], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        holder.stdout.readline()
+        from copycat import blocking
+        cc = blocking.open("data", shared=True)
+        counter = cc.create("n", blocking.DistributedCounter)
+        counter.add()
+
+        @{when}
+        def take_over():
+            holder.communicate(b"\\n")
+            print(counter.add(), cc._bridge.copycat.holds)
+        """
+    assert run(program, tmp_path, is_fresh=True) == ["2 True"]
+
+
 def test_the_default_executor_of_copycat_s_loop_outlives_the_main_thread(tmp_path: Path) -> None:
     program = """
         from copycat import blocking
