@@ -88,6 +88,15 @@ def test_importing_every_public_name_changes_nothing_in_the_process() -> None:
     assert run(RECORD_IMPORTS, copycat.__path__[0], *DOCUMENTED, *plugins) == []
 
 
+@pytest.mark.parametrize("package", ["atomic", "collections", "coordination", "io", "raft", "resource", "shared"])
+def test_packages_that_two_threads_may_load_at_once_do_not_import_their_own_modules(package: str) -> None:
+    source = Path(copycat.__path__[0])
+    for file in (source / package).rglob("__init__.py"):
+        name = ".".join(file.parent.relative_to(source.parent).parts)
+
+        assert f"\nfrom {name}." not in file.read_text()
+
+
 BEFORE_GEVENT = """
 from copycat import blocking
 import warnings

@@ -6,6 +6,8 @@ the servers: `StateMachine`, `Executor`, `Commit`, `Session`, `Scheduled`. In pr
 and `Query` classes, or plain operation ids.
 """
 
+from typing import TYPE_CHECKING
+
 from copycat.raft.client.in_flight import RefusedError
 from copycat.raft.client.options import Loss
 from copycat.raft.client.submitter import CopycatFuture, HandoverFuture
@@ -23,13 +25,46 @@ from copycat.raft.protocol.state_machine import (
     found_sessions,
     own_sessions,
 )
-from copycat.resource.entries import Entry, Lifetime, Lifetimes, encode_lifetime, update_entry
-from copycat.resource.event_stream import EventStream
-from copycat.resource.guard import Guard, Guards
-from copycat.resource.methods import CommandMethod, OperationMethod, QueryMethod, command, query
-from copycat.resource.resource import Resource, ResourceContext, Timeout
-from copycat.resource.state import Audience, iter_parts, rows, section
-from copycat.resource.subscription import OnEnd, OnGap, Subscription, hand_over
+from copycat.util.lazy_import import load_later
+
+if TYPE_CHECKING:
+    from copycat.resource.entries import Entry, Lifetime, Lifetimes, encode_lifetime, update_entry
+    from copycat.resource.event_stream import EventStream
+    from copycat.resource.guard import Guard, Guards
+    from copycat.resource.methods import CommandMethod, OperationMethod, QueryMethod, command, query
+    from copycat.resource.resource import Resource, ResourceContext, Timeout
+    from copycat.resource.state import Audience, iter_parts, rows, section
+    from copycat.resource.subscription import OnEnd, OnGap, Subscription, hand_over
+else:  # see `load_later` for why these are not imported here
+    __getattr__ = load_later(
+        __name__,
+        {
+            "Audience": "copycat.resource.state",
+            "CommandMethod": "copycat.resource.methods",
+            "Entry": "copycat.resource.entries",
+            "EventStream": "copycat.resource.event_stream",
+            "Guard": "copycat.resource.guard",
+            "Guards": "copycat.resource.guard",
+            "Lifetime": "copycat.resource.entries",
+            "Lifetimes": "copycat.resource.entries",
+            "OnEnd": "copycat.resource.subscription",
+            "OnGap": "copycat.resource.subscription",
+            "OperationMethod": "copycat.resource.methods",
+            "QueryMethod": "copycat.resource.methods",
+            "Resource": "copycat.resource.resource",
+            "ResourceContext": "copycat.resource.resource",
+            "Subscription": "copycat.resource.subscription",
+            "Timeout": "copycat.resource.resource",
+            "command": "copycat.resource.methods",
+            "encode_lifetime": "copycat.resource.entries",
+            "hand_over": "copycat.resource.subscription",
+            "iter_parts": "copycat.resource.state",
+            "query": "copycat.resource.methods",
+            "rows": "copycat.resource.state",
+            "section": "copycat.resource.state",
+            "update_entry": "copycat.resource.entries",
+        },
+    )
 
 __all__ = [
     "NO_RIGHT",
