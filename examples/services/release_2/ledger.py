@@ -1,6 +1,7 @@
 """A ledger on SQLite, second release: some accounts have credit."""
 
 import sqlite3
+import weakref
 from collections.abc import Iterable
 from typing import Any
 
@@ -17,6 +18,7 @@ class OverdrawnError(Exception):
 class Books(StatePart):
     def __init__(self) -> None:
         self.db = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
+        weakref.finalize(self, self.db.close)
         self.db.execute("create table account (name text primary key, cents integer not null)")
 
     def snapshot(self) -> Iterable[Any]:
