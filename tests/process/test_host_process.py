@@ -128,6 +128,7 @@ def test_a_handler_may_remove_the_directory_of_a_copycat_that_is_still_open(shar
 
 def test_a_replica_does_not_halt_between_the_removal_of_its_directory_and_the_last_handler(tmp_path: Path) -> None:
     program = """
+        import logging
         from copycat import blocking
         from copycat.io.storage.storage import Storage
         from copycat.util import waiting
@@ -135,7 +136,8 @@ def test_a_replica_does_not_halt_between_the_removal_of_its_directory_and_the_la
 
         @atexit.register
         def remove():
-            shutil.rmtree("data")
+            logging.disable(logging.WARNING)  # about files that the replica may be preparing
+            os.rename("data", "removed")
             looks, check = threading.Semaphore(0), Storage.check_place
             Storage.check_place = lambda storage: (check(storage), looks.release())
             print(looks.acquire(timeout=10))
