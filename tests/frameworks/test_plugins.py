@@ -22,8 +22,11 @@ from copycat.util.waiting import Backoff
 
 FOLDER = Path(copycat.__file__).parent
 PLUGINS = ("celery", "channels", "django", "limits")
-OF_FRAMEWORKS = {"_callbacks", "_parent_pid"}
-"""Private names of kombu and billiard, which offer no others."""
+OF_FRAMEWORKS = {
+    *("_callbacks", "_parent_pid", "_consume_from"),
+    *("_cache", "_maybe_set_cache", "_maybe_reraise_parent_error"),
+}
+"""Private names of Celery, kombu and billiard, which offer no others."""
 LARGE = "x" * (1 << 20)
 PROJECT = Path(__file__).parent.parent.parent / "pyproject.toml"
 

@@ -65,7 +65,7 @@ class Queues:
         self._place = place
         self._declared = declared
         self._loop: Loop = place().loop
-        self._path_bytes_max = PATH_BYTES_MAX - len(self._loop.copycat._namespace.encode())
+        self._path_bytes_max = PATH_BYTES_MAX - len(place().path_prefix.encode())
 
     # -- paths ---------------------------------------------------------------------------------------------------------
 

@@ -35,6 +35,7 @@ from copycat.plugins import (
 )
 from copycat.util.clock import SystemClock
 from copycat.util.loop_thread import to_thread
+from copycat.util.tasks import shielded
 from copycat.util.waiting import Backoff
 
 _log = logging.getLogger(__name__)
@@ -398,7 +399,7 @@ class Router:
         if group.listening is None or group.listening.done():
             on_message = partial(self._on_group_message, name, group)
             group.listening = self.topic.on_message(on_message, key=("group", name), on_gap=_ignore_gap)
-        await asyncio.shield(group.listening)  # other members wait for it, too
+        await shielded(group.listening)  # other members wait for it, too
 
     def _leave(self, name: str, channel: str) -> None:
         group = self._groups.get(name)

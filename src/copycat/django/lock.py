@@ -27,6 +27,7 @@ from copycat.errors import (
 )
 from copycat.plugins import TROUBLE, Location, Loop, stored_key, stored_ttl
 from copycat.util.clock import monotonic
+from copycat.util.tasks import shielded
 
 T = TypeVar("T")
 
@@ -225,7 +226,7 @@ class _Acquisition:
         else:
             inserted = locks.insert(self._name, self.token, ttl=stored_ttl(self._timeout))
         self._attempt = locks, inserted
-        return asyncio.shield(inserted)  # `_undo` needs the result after the caller has given up
+        return shielded(inserted)  # `_undo` needs the result after the caller has given up
 
     def _undo(self) -> None:
         if self._attempt is None:
