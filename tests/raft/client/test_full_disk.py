@@ -5,7 +5,8 @@ Each seed combines one shortage, one reason to resend, and some calls in flight.
 
 import asyncio
 import os
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from itertools import product
 from random import Random
@@ -13,10 +14,12 @@ from typing import Any
 
 import pytest
 
+from copycat.atomic import DistributedAtomicValue
 from copycat.client import CopycatClient
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLock, DistributedQueue
-from copycat.errors import CommandTimeoutError, OverloadedError, RetryableError
+from copycat.errors import CommandTimeoutError, NoAnswerError, OverloadedError, RetryableError
+from copycat.resource import PersistenceMode
 from copycat.testing import SimulatedCluster, simulate
 from copycat.testing.simulator.cluster import engine_of
 
@@ -185,21 +188,123 @@ def test_resent_writes_are_applied_once_and_in_order_when_space_returns() -> Non
     simulate(resent_writes_wait_for_space, storage={"free_space_min": FREE_SPACE_MIN})
 
 
-def test_close_sends_the_removals_behind_a_write_that_waits_for_space() -> None:
+@pytest.mark.parametrize("seconds", [0, 2])
+def test_close_sends_the_calls_behind_a_write_that_finds_no_space(seconds: float) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         client, other = await cluster.client(), await cluster.client()
         users = await client.create("users", DistributedMap[str, int])
         await asyncio.gather(users.put("ann", 1), users.put("bob", 2))
         await fill_disks(cluster, client)
         write = users.put("cem", 3, timeout=None)
-        await asyncio.sleep(2)
-        removals = [users.remove("ann"), users.remove("bob")]
+        if seconds:
+            await asyncio.sleep(seconds)
+        calls = [users.remove("ann"), users.remove("bob"), users.size()]
 
         await client.close()
 
         with pytest.raises(OverloadedError, match="certainly not applied"):
             await write
-        assert await asyncio.gather(*removals) == [1, 2]
+        assert await asyncio.gather(*calls) == [1, 2, 0]
         assert await (await other.get("users", DistributedMap[str, int])).size() == 0
+
+    simulate(scenario, 1, storage={"free_space_min": FREE_SPACE_MIN})
+
+
+# -- commands that Copycat itself sends without a timeout --------------------------------------------------------------
+
+Check = Callable[[], Awaitable[object]]
+"""Runs when there is space again."""
+
+
+async def claim_that_times_out(cluster: SimulatedCluster, client: CopycatClient) -> Check:
+    lock = await client.create("lock", DistributedLock)
+    await fill_disks(cluster, client)
+    with pytest.raises(NoAnswerError):
+        await lock.lock(timeout=1)
+
+    async def check() -> None:
+        assert not await lock.is_locked()
+
+    return check
+
+
+async def claims_that_wait(cluster: SimulatedCluster, client: CopycatClient) -> Check:
+    lock = await client.create("lock", DistributedLock)
+    jobs = await client.create("jobs", DistributedQueue[str])
+    await jobs.put("job")
+    await fill_disks(cluster, client)
+    first = lock.lock(timeout=None)
+    second = lock.lock(timeout=None)
+    assert await jobs.get(timeout=2) == "job"
+
+    async def check() -> None:
+        await first
+        assert not second.done()
+        second.cancel()
+
+    return check
+
+
+async def wait_for_that_times_out(cluster: SimulatedCluster, client: CopycatClient) -> Check:
+    value = await client.create("value", DistributedAtomicValue[int])
+    await fill_disks(cluster, client)
+    with suppress(TimeoutError):
+        await value.wait_for(bool, timeout=1)
+    return value.get
+
+
+async def lost_session(cluster: SimulatedCluster, client: CopycatClient) -> Check:
+    workers = await client.create("workers", DistributedMap[str, int])
+    heard = list[object]()
+    await workers.put("me", 1, mode=PersistenceMode.EPHEMERAL)
+    await workers.on_add(heard.append)
+    await fill_disks(cluster, client)
+    lost = client.session_id
+    cluster.later(8, cluster.partition(list(cluster.nodes), list(cluster.hosts)))
+    await asyncio.sleep(15)
+    assert client.session_id not in (0, lost)
+
+    async def check() -> None:
+        assert await workers.get("me") == 1
+        heard.clear()
+        await workers.put("you", 2)
+        await asyncio.sleep(0.1)
+        assert len(heard) == 1
+
+    return check
+
+
+async def release_on_very_low_disk(cluster: SimulatedCluster, client: CopycatClient) -> Check:
+    lock = await client.create("lock", DistributedLock)
+    listener = await (await client.create("workers", DistributedMap[str, int])).on_add(print)
+    await lock.lock()
+    await fill_disks(cluster, client, share=0.4)
+    listener.close()
+    released = lock.unlock()
+    return lambda: released
+
+
+@pytest.mark.parametrize(
+    "begin", [claim_that_times_out, claims_that_wait, wait_for_that_times_out, lost_session, release_on_very_low_disk]
+)
+def test_copycats_own_commands_do_not_block_reads_and_removals(
+    begin: Callable[[SimulatedCluster, CopycatClient], Awaitable[Check]],
+) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        client = await cluster.client()
+        users = await client.create("users", DistributedMap[str, int])
+        await users.put("ann", 1)
+        check = await begin(cluster, client)
+
+        for _ in range(3):
+            await asyncio.sleep(0.7)
+            assert await users.get("ann", timeout=0.2) == 1
+        if begin is not release_on_very_low_disk:
+            assert await users.remove("ann", timeout=0.2) == 1
+
+        cluster.heal()
+        await asyncio.sleep(10)
+        async with asyncio.timeout(5):
+            await check()
 
     simulate(scenario, 1, storage={"free_space_min": FREE_SPACE_MIN})

@@ -111,7 +111,7 @@ class Delivered(Struct):
 class CommandsRefused(Struct):
     """Commands that certainly did not happen and will not, because waiting would not help.
 
-    detail: why. operations: theirs, if that was perhaps for the sake of others that were called at the same time.
+    detail: why. operations: theirs, if that was perhaps only for the sake of other calls.
     """
 
     tokens: list[Token]

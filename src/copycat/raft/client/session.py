@@ -166,7 +166,7 @@ class ClientSession:
 
     def command(self, operation: bytes, token: Token) -> None:
         """A command was called; `token` comes back with its result."""
-        if not (self._operations and self.is_ready):
+        if not (self._operations and self.is_ready) or self.obstacle:
             self.before_commands()
         self._operations.append(operation)
         self._tokens.append(token)
@@ -205,7 +205,7 @@ class ClientSession:
         """The frames to send now, in order, on the connection last heard from."""
         if not self.is_ready:
             return []
-        if now >= self._retry_at:
+        if now >= self._retry_at or (self.obstacle and self._is_giving_way):
             self._retry(now)
         frames, self._outbox = self._outbox, []
         if not self.id:
@@ -221,6 +221,11 @@ class ClientSession:
         if self.queries.to_send or now >= self.queries.retry_at:
             frames += self.queries.take_frames(self.id, self.last_sent, self.floor, now)
         return frames
+
+    @property
+    def _is_giving_way(self) -> bool:
+        """Whether the next command would stop waiting if it were refused now. Later calls need not wait for a retry."""
+        return bool(self._tokens) and not self._in_flight and self.gives_way(self._tokens[0])
 
     def take_keep_alive(self, now: float) -> list[bytes]:
         """A keep-alive if it is time for one: it leaves also when there is no room for anything else.
@@ -532,14 +537,14 @@ class ClientSession:
         so a command that was alone fails, and several are sent one by one, without a pause."""
         was_alone = len(self._in_flight) == 1 and self.last_sent == first and not self._skipped
         self._put_back(first, why, now)
-        if self._in_flight or (may_wait and not (self._tokens and self.gives_way(self._tokens[0]))):
+        if self._in_flight or (may_wait and not self._is_giving_way):
             return []
         self._retry_at = inf
         if not was_alone:
             return []
-        del self._operations[0]
+        operation = self._operations.pop(0)
         self.queries.withdrawn([first])
-        return [CommandsRefused([self._tokens.pop(0)], why)]
+        return [CommandsRefused([self._tokens.pop(0)], why, [operation] if may_wait else [])]
 
     def _on_kept(self, frame: bytes, now: float) -> list[SessionReport]:
         _, count = unpack(HEADER_KEPT, frame)
