@@ -9,6 +9,7 @@ from copycat.raft.client import session
 from copycat.raft.client.engine import CLOSE_SECONDS
 from copycat.raft.client.options import ClientState
 from copycat.raft.protocol.entries import SESSION_WINDOW
+from copycat.raft.protocol.wire import Tag
 from tests.raft.client.loops import Cluster, now, reach, say, virtual
 
 
@@ -62,6 +63,29 @@ async def test_a_backlog_that_no_server_answers_is_given_up(monkeypatch: pytest.
         started = now()
         await client.close()
 
-        assert now() - started < 2.1 * CLOSE_SECONDS
+        assert now() - started < 1.1 * CLOSE_SECONDS
         with pytest.raises(ClosedError, match="closed before it was sent"):
             await unsent
+
+
+@virtual
+async def test_a_command_that_an_overloaded_leader_rejects_is_sent_again_before_the_session_ends() -> None:
+    async with Cluster() as cluster:
+        client = await cluster.client()
+        cluster.model.is_overloaded = True
+        asyncio.get_running_loop().call_later(0.05, setattr, cluster.model, "is_overloaded", False)
+        called = say(client, "a")
+        await client.close()
+
+        assert await called
+
+
+@virtual
+async def test_a_server_that_stands_still_gets_the_end_of_the_session() -> None:
+    async with Cluster() as cluster:
+        client = await cluster.client()
+        cluster.a.is_mute = True
+        say(client, "a").add_done_callback(asyncio.Future.exception)
+        await client.close()
+
+        assert Tag.UNREGISTER in [frame[0] for frame in cluster.a.frames]

@@ -195,3 +195,21 @@ async def test_closing_sends_a_call_that_waits_for_the_session(has_expired: bool
 
         assert write.result() == cluster.model.executed["a"]
         assert cluster.model.sessions == {}
+
+
+@freezes
+@virtual
+async def test_a_call_behind_a_write_that_waits_for_space_moves_too(freeze: Freeze) -> None:
+    async with Cluster() as cluster:
+        client = await cluster.client(clock=(clock := Clock()))
+        cluster.model.is_full = True
+        refused = say(client, "refused", timeout=None)
+        await asyncio.sleep(1)
+        freeze(clock)
+        expire(cluster, client)
+        cluster.model.is_full = False
+
+        await say(client, "after")
+
+        assert isinstance(refused.exception(), SessionExpiredError)
+        assert list(cluster.model.executed) == ["after"]

@@ -259,10 +259,10 @@ async def lost_session(cluster: SimulatedCluster, client: CopycatClient) -> Chec
     await workers.put("me", 1, mode=PersistenceMode.EPHEMERAL)
     await workers.on_add(heard.append)
     await fill_disks(cluster, client)
-    lost = client.session_id
+    lost = workers.session.session_id
     cluster.later(8, cluster.partition(list(cluster.nodes), list(cluster.hosts)))
     await asyncio.sleep(15)
-    assert client.session_id not in (0, lost)
+    assert workers.session.session_id not in (0, lost)
 
     async def check() -> None:
         assert await workers.get("me") == 1

@@ -689,6 +689,11 @@ class ClientSession:
     # -- lending -------------------------------------------------------------------------------------------------------
 
     @property
+    def has_commands(self) -> bool:
+        """Whether a command has no result yet."""
+        return bool(self._in_flight or self._operations)
+
+    @property
     def is_busy(self) -> bool:
         """Whether a call has no result yet."""
         return bool(self._in_flight or self._operations or self.queries.groups)
