@@ -218,6 +218,7 @@ class Batch(Struct, eq=False):
     is_refused: bool = False  # its only copy was, so it will not be executed unless it is sent again
     given_up: str = ""
     forgone: list[bytes] = []  # the operations of such a one
+    is_final: bool = False  # its one command exceeded a limit, so it fails and is not sent again
     index: int = 0
     event_index: int = 0  # events up to here are shown before the results
     results: list[object] | None = None

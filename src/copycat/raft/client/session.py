@@ -452,7 +452,10 @@ class ClientSession:
                 self._floor = batch.index
             self.keep_alive.confirm(batch.sent_at)
             if batch.given_up:
-                self._skipped.append(batch)
+                if batch.is_final and not self._skipped:
+                    released.append(_given_up(batch))
+                else:
+                    self._skipped.append(batch)
                 continue
             if self._skipped:  # they cannot be executed in the order of calls any more
                 released += map(_given_up, self._skipped)
@@ -502,7 +505,7 @@ class ClientSession:
             self._retry_at = now + self._backoff.next_delay()
         return []
 
-    def _put_back(self, first: int, why: str, now: float) -> None:
+    def _put_back(self, first: int, why: str, now: float, *, may_wait: bool) -> None:
         """This batch was refused. If that was its only copy, it is as if it had never left; likewise those after it,
         when each has been refused, because the numbers of commands have no gap.
 
@@ -518,6 +521,8 @@ class ClientSession:
             unanswered = [batch for batch in self._in_flight if batch.results is None]
             if unanswered and unanswered[0] is refused:  # later ones are refused for its sake, whatever they hold
                 self._in_flight_bytes -= sum(batch.give_up(why) for batch in unanswered)
+                # Another attempt could be sent twice again, without end, if each refusal takes long.
+                unanswered[0].is_final = not may_wait and len(unanswered[0].tokens) == 1
         while self._in_flight and self._in_flight[-1].is_refused:
             batch = self._in_flight.pop()
             self._in_flight_bytes -= len(batch.frame)
@@ -536,7 +541,7 @@ class ClientSession:
         """Handle a batch that found no room. Unless its first command waits for disk space, a later one may free some:
         so a command that was alone fails, and several are sent one by one, without a pause."""
         was_alone = len(self._in_flight) == 1 and self.last_sent == first and not self._skipped
-        self._put_back(first, why, now)
+        self._put_back(first, why, now, may_wait=may_wait)
         if self._in_flight or (may_wait and not self._is_giving_way):
             return []
         self._retry_at = inf
