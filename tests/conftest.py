@@ -1,10 +1,12 @@
 """Every run finds the same surroundings, whichever shell, service or schedule began it. So does what tests start."""
 
 import gc
+import logging
 import os
 import signal
 from resource import RUSAGE_SELF, getrusage
 
+import pytest
 from hypothesis import HealthCheck, settings
 
 from copycat.util.lazy_import import spare_collector
@@ -30,6 +32,17 @@ for number in signal.valid_signals() - {signal.SIGPIPE, signal.SIGXFSZ}:
 # The same examples in each run, however long each takes: by itself hypothesis draws others, and fails those of 200 ms.
 settings.register_profile("same", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("same")
+
+
+@pytest.fixture(autouse=True)
+def _restore_log_levels():
+    """Commands that run in this process set levels, which would change what later tests capture."""
+    loggers = [logging.getLogger(name) for name in ("", "copycat", "copycat.audit")]
+    levels = [each.level for each in loggers]
+    yield
+    for each, level in zip(loggers, levels, strict=True):
+        if each.level != level:
+            each.setLevel(level)
 
 
 def pytest_collection_finish() -> None:

@@ -43,6 +43,7 @@ NOT_HERE: Final = {
     "pytest": "tests/test_docs.py",
     "uwsgi": "tests/process/test_one_worker.py",
     "celery": "tests/frameworks",
+    "AIRFLOW__": "needs Airflow",
     "limit=": "needs a shell",
     "echo": "needs a shell",
     ". .venv/bin/activate": "needs a shell",

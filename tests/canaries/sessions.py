@@ -66,19 +66,16 @@ SESSIONS = (
         name="What was sent in a session that ended is sent again in the next",
         module="copycat.raft.client.session",
         before="""
-            ended.unsent += self._tokens
             outcomes.append(ended)
-            self._start_anew()
+            operations = self._operations[failed:]
+            tokens = self._tokens[failed:]
         """,
         after="""
             again = [batch for batch in self._in_flight if batch.results is None]
-            ended.unsent += self._tokens
             ended.sent.clear()
             outcomes.append(ended)
-            self._start_anew()
-            for batch in again:
-                self._operations += batch.operations()
-                self._tokens += batch.tokens
+            operations = [each for batch in again for each in batch.operations()] + self._operations[failed:]
+            tokens = [each for batch in again for each in batch.tokens] + self._tokens[failed:]
         """,
         danger="a command takes effect twice, for a new session's commands are new ones",
         judges=("15", "10", "13", "16"),

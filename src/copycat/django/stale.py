@@ -51,7 +51,7 @@ class StaleKeys:
     @staticmethod
     def of(location: Location, path: str) -> "StaleKeys":
         """Return the instance that all threads share. Unlike `Location.once`, this needs no open location."""
-        key = location._key, path  # the same for all spellings of a location
+        key = location.identity, path
         return _instances.get(key) or _instances.setdefault(key, StaleKeys(location, path))
 
     def __contains__(self, key: str) -> bool:
