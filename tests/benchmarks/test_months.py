@@ -7,9 +7,6 @@ from xml.etree import ElementTree
 import pytest
 from benchmarks import months
 
-from copycat.testing.processes import LocalCluster
-from tests import forked
-
 ATTEMPTS = 3
 """A call may fail if the leader changes just then, as it may on a busy host."""
 
@@ -37,7 +34,7 @@ def test_what_has_grown_by_more_than_a_tenth_since_the_first_tenth_is_named() ->
 def test_it_serves_orders_takes_backups_restarts_and_draws(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(LocalCluster, "_popen", staticmethod(forked.Popen))
+    # The members are not started with `forked.Popen`, because the benchmark waits for them as its own children.
     for name, few in {"ORDERS": 150, "BACKUPS": 3, "RESTARTS": 1, "SECONDS": 0.1}.items():
         monkeypatch.setattr(months, name, few)
     picture = tmp_path / "months.svg"

@@ -14,10 +14,8 @@ from typing import Any, Final, NamedTuple, TypeVar
 from copycat.celery.messages import Message, priority_of, ttl_of
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedQueue
-from copycat.coordination.queue_machine import PAGE_ITEMS_MAX
 from copycat.errors import NotYetSupportedError, TooLargeError, UnknownResourceError
 from copycat.plugins import Location, Loop, Parts, stored_key
-from copycat.resource.operations import PATH_BYTES_MAX
 
 Item = Message | tuple[str, Message]
 Queue = DistributedQueue[Item]  # whose calls are awaited on the loop of the Copycat
@@ -65,7 +63,7 @@ class Queues:
         self._place = place
         self._declared = declared
         self._loop: Loop = place().loop
-        self._path_bytes_max = PATH_BYTES_MAX - len(place().path_prefix.encode())
+        self._path_bytes_max = place().path_bytes_max
 
     # -- paths ---------------------------------------------------------------------------------------------------------
 
@@ -186,7 +184,7 @@ class Queues:
         with suppress(NotYetSupportedError):
             # An item may move from one list to the other between two queries.
             for items in (queue.waiting, queue.taken, queue.waiting):
-                remaining += await items(PAGE_ITEMS_MAX)
+                remaining += await items(1000)  # the most that a queue lists
         remaining += [dead async for dead in queue.dead()]
         for name in names - {each.item[0] for each in remaining if isinstance(each.item, tuple)}:
             await Parts(self._loop, entries).remove(name)

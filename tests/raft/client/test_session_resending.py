@@ -324,20 +324,33 @@ def test_what_found_no_memory_and_may_have_another_copy_gives_its_numbers_to_com
 
 
 def test_a_skipped_command_fails_if_a_copy_of_a_later_one_was_executed(client: Client) -> None:
-    client.call("a")
+    client.call("a", "b")
     client.frames()
     client.call("remove")
     client.frames()
     client.hear(leader("b", 2))
     client.frames()
-    client.hear(forgone(1), forgone(2))
+    client.hear(forgone(1), forgone(3))
     client.wait_for_retry()
-    sent = [decode_operations(frame[HEADER_BATCH.size :]) == [[1 << 62, 0, 0]] for frame in client.frames()]
-    assert sent == [True, True]
-    assert client.hear(results(1, NOTHING)) == []
-    refusal, result = client.hear(results(2, "REMOVE"))
-    assert refusal_in([refusal]) == (["a"], "no memory")
+    sent = [decode_operations(frame[HEADER_BATCH.size :]) for frame in client.frames()]
+    assert sent == [[[1 << 62, 0, 0]] * 2, [[1 << 62, 0, 0]]]
+    assert client.hear(results(1, NOTHING, NOTHING)) == []
+    refusal, result = client.hear(results(3, "REMOVE"))
+    assert refusal_in([refusal]) == (["a", "b"], "no memory")
     assert result == resolved("remove")
+
+
+def test_a_single_command_that_was_sent_twice_and_exceeds_a_limit_is_not_tried_again(client: Client) -> None:
+    client.call("a")
+    client.frames()
+    client.hear(leader("b", 2))
+    client.frames()
+    client.hear(forgone(1))
+    client.wait_for_retry()
+    client.frames()
+
+    assert refusal_in(client.hear(results(1, NOTHING))) == (["a"], "no memory")
+    assert client.sent_batches() == []
 
 
 def test_if_the_other_copy_was_executed_first_its_results_count(client: Client) -> None:

@@ -27,7 +27,6 @@ def test_a_knob_names_every_module_that_reads_its_constant_at_run_time(knob: Kno
     importers = {
         name
         for name, tree in trees.items()
-        if not name.startswith("celery.")  # simulations run no plug-ins
         for node in ast.walk(tree)
         if isinstance(node, ast.ImportFrom)
         and node.module == f"copycat.{knob.modules[0]}"
