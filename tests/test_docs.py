@@ -212,6 +212,7 @@ def reader(
     return Reader(folder, capfd, caplog)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_a_program_in_a_page_runs_after_those_of_other_pages(program: str, reader: Reader) -> None:
     assert reader.run(program)
@@ -283,6 +284,7 @@ def passed(tmp_path_factory: pytest.TempPathFactory) -> Counter[str]:
     return Counter(re.findall(r"^test_(\w+)\.py::.+ PASSED ", shown, re.MULTILINE))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("page", [page for page, _ in TESTS], ids=name)
 def test_a_test_in_a_page_passes_as_often_as_the_page_shows(page: Path, passed: Counter[str]) -> None:
     assert f"\n{passed[page.stem.replace('-', '_')]} passed " in page.read_text(encoding="utf-8")

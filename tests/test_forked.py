@@ -28,6 +28,7 @@ LAST = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.process
 @pytest.mark.parametrize("last", LAST)
 def test_a_fork_does_what_a_process_does_until(last: str, tmp_path: Path) -> None:

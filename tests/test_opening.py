@@ -104,6 +104,7 @@ async def test_id_and_members_make_it_a_member_of_a_cluster(tmp_path: Path) -> N
     assert (cc.server.member.id, len(cc.server.members)) == ("a", 2)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shared", [False, True])
 async def test_one_grows_to_three_by_the_same_line_on_each_host(tmp_path: Path, shared: bool) -> None:
     names = ["node-1", "node-2", "node-3"]
@@ -132,6 +133,7 @@ async def test_members_and_clients_speak_through_the_transport_they_are_given(tm
         assert await member.exists("users")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shared", [False, True])
 async def test_tls_is_one_setting_wherever_it_is_said(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, shared: bool

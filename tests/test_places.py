@@ -130,6 +130,7 @@ def spellings(path: str, home: Path) -> dict[str, str]:
     }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("is_there", [False, True], ids=["new", "there"])
 def test_each_spelling_of_a_directory_is_that_directory_at_each_door(

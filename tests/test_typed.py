@@ -122,6 +122,7 @@ class Cluster:
         return shlex.split(TLS.sub("", line), comments=True)
 
 
+@pytest.mark.long
 def test_what_is_typed_does_what_the_page_shows(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -247,6 +247,7 @@ def test_the_operation_of_a_command_without_an_answer_may_be_waited_for(cc: bloc
 # -- threads -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_eight_threads_count_together(users: DistributedMap[str, int]) -> None:
     def count(_thread: int) -> None:
         for _ in range(25):
@@ -261,6 +262,7 @@ def test_eight_threads_count_together(users: DistributedMap[str, int]) -> None:
 # -- what is loaded ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("name", "unused"), [("DistributedMap", "coordination"), ("DistributedLock", "collections")])
 def test_a_program_loads_only_the_resources_that_it_names(name: str, unused: str) -> None:
     program = f"import sys; from copycat.blocking import open, {name}; sys.exit('copycat.{unused}' in sys.modules)"

@@ -85,6 +85,7 @@ def work_until_the_end(handle: Any, begin: Callable[..., None], name: str, room:
         pass
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("kind", "begin", "closes"), WAYS)
 def test_no_other_process_is_let_in_before_the_thread_that_worked_has_left(
     tmp_path: Path, kind: Any, begin: Callable[..., None], closes: str
@@ -110,6 +111,7 @@ def test_no_other_process_is_let_in_before_the_thread_that_worked_has_left(
     assert (room.inside, room.crowds) == ([], [])
 
 
+@pytest.mark.long
 def test_a_signal_handler_may_close_what_its_thread_closes_at_any_line() -> None:
     line, is_interrupted = 0, True
     while is_interrupted:

@@ -36,6 +36,7 @@ def test_greenlets_hold_a_directory_and_then_use_its_keeper(patched: str, tmp_pa
     holds(patched, f"copycat://{tmp_path}", *ALL, "kept", *OF_LINUX, "waiting")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("patched", "parts"), [("first", ALL), ("later", ALL), ("sockets", ("counting", "busy"))])
 def test_greenlets_use_a_server_by_its_name_and_with_tls(patched: str, parts: tuple[str, ...], tmp_path: Path) -> None:
     certificates, (port,) = Certificates(tmp_path), free_ports(1)

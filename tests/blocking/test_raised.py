@@ -129,6 +129,7 @@ CALLBACKS: dict[str, Place] = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("error", ERRORS)
 @pytest.mark.parametrize("place", CALLBACKS)
 def test_an_error_ends_only_the_callback_or_job_that_raises_it(
@@ -192,6 +193,7 @@ CALLERS: dict[str, Callable[[blocking.Copycat, Trip], object]] = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("error", ERRORS)
 @pytest.mark.parametrize("place", CALLERS)
 def test_an_error_of_a_body_or_a_function_reaches_its_caller(place: str, error: str, cc: blocking.Copycat) -> None:

@@ -37,6 +37,7 @@ WAITS: dict[str, Callable[[blocking.Copycat], Any]] = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("what", WAITS)
 def test_ctrl_c_ends_the_wait_for(what: str, cc: blocking.Copycat) -> None:
     lock, election = cc.create("lock", DistributedLock), cc.create("election", DistributedLeaderElection)
@@ -61,6 +62,7 @@ def hold_together_shortly(lock: DistributedLock) -> None:
         pass
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("take", [DistributedLock.lock, hold_shortly, hold_together_shortly])
 def test_ctrl_c_at_any_line_leaves_nothing_held(take: Callable[[DistributedLock], Any], cc: blocking.Copycat) -> None:
     first, second = (cc.create("lock", DistributedLock) for _ in range(2))
@@ -81,6 +83,7 @@ def _raise_soft_time_limit() -> None:
     raise SoftTimeLimitError
 
 
+@pytest.mark.long
 def test_what_a_signal_handler_raises_at_any_line_ends_the_leadership_and_is_raised(cc: blocking.Copycat) -> None:
     first, second = (cc.create("election", DistributedLeaderElection) for _ in range(2))
 
@@ -95,6 +98,7 @@ def test_what_a_signal_handler_raises_at_any_line_ends_the_leadership_and_is_rai
     assert not is_swallowed
 
 
+@pytest.mark.long
 def test_a_program_that_keeps_the_error_keeps_no_lock(cc: blocking.Copycat) -> None:
     """But when the error comes before the first line of leaving, where nothing can be done until it is dropped."""
     first, second = (cc.create("lock", DistributedLock) for _ in range(2))
@@ -117,6 +121,7 @@ def test_a_program_that_keeps_the_error_keeps_no_lock(cc: blocking.Copycat) -> N
     assert kept <= 1
 
 
+@pytest.mark.long
 def test_ctrl_c_at_any_line_leaves_no_member_behind(cc: blocking.Copycat) -> None:
     workers = cc.create("workers", DistributedGroup[str])
 

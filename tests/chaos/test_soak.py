@@ -150,6 +150,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[SoakCluster]:
         await servers.close()
 
 
+@pytest.mark.long
 @pytest.mark.process
 async def test_a_member_that_has_exited_fails_the_run_even_if_it_is_killed_next(cluster: SoakCluster) -> None:
     process_id = cluster.process_id("a")
@@ -160,6 +161,7 @@ async def test_a_member_that_has_exited_fails_the_run_even_if_it_is_killed_next(
         cluster.crash(["a"])
 
 
+@pytest.mark.long
 @pytest.mark.process
 async def test_the_verification_notices_each_change_that_the_load_did_not_make(cluster: SoakCluster) -> None:
     load = Load(cluster, TINY)

@@ -54,6 +54,7 @@ def serial_of(file: Path) -> str:
     return str(ssl._ssl._test_decode_cert(str(file))["serialNumber"])  # type: ignore[attr-defined]  # CPython has it
 
 
+@pytest.mark.long
 async def test_rights_from_the_first_grant_to_a_revoked_certificate(run: Run, tmp_path: Path) -> None:
     url, file = f"copycat://{(tmp_path / 'members').read_text()}", tmp_path / "orders.pem"
     serial = serial_of(file)
@@ -143,6 +144,7 @@ async def test_who_may_open_a_shared_directory_administers_it(
         assert "member/node-1 (no certificate): grant ann users read" in capsys.readouterr().out
 
 
+@pytest.mark.long
 async def test_a_path_that_a_user_may_not_read_does_not_keep_the_others_from_the_lists(
     run: Run, tmp_path: Path
 ) -> None:
@@ -176,6 +178,7 @@ async def test_a_path_that_a_user_may_not_read_does_not_keep_the_others_from_the
     assert "no right" not in (await run("access", "log"))[1]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("type_", [DistributedLock, DistributedLeaderElection, DistributedSemaphore, DistributedQueue])
 async def test_what_a_client_holds_is_released_and_the_client_reads_who_did_that(
     run: Run, tmp_path: Path, type_: Any
@@ -200,6 +203,7 @@ async def test_what_a_client_holds_is_released_and_the_client_reads_who_did_that
         assert await asked[0] == (0, f"the session of night job is ended: {passes}")
 
 
+@pytest.mark.long
 @pytest.mark.process
 @pytest.mark.parametrize(
     ("words", "reason"),
@@ -229,6 +233,7 @@ async def test_copycat_lock_says_what_an_operator_has_done(
     assert (process.returncode, reason in said, "no contact" in said) == (125, True, False), said
 
 
+@pytest.mark.long
 async def test_the_log_is_in_order_of_time_and_can_be_narrowed(run: Run) -> None:
     await run("grant", "ann", "read")
     await run("grant", "orders", "administer", by="orders")
@@ -273,6 +278,7 @@ async def test_a_team_sees_its_own_quota_in_the_shell_and_the_console(run: Run, 
     assert page["quotas"] == [{"team": "path shop", "shares": {"bytes": [0, 2048]}, "refusals": 0}]
 
 
+@pytest.mark.long
 async def test_no_name_begins_a_line_of_its_own_in_any_answer_or_in_the_log(
     run: Run, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -340,6 +346,7 @@ def test_wrong_usage_is_exit_status_2(
     assert says in capsys.readouterr().err
 
 
+@pytest.mark.long
 async def test_a_quota_is_set_shown_with_what_is_used_and_removed(run: Run, tmp_path: Path) -> None:
     url = f"copycat://{(tmp_path / 'members').read_text()}"
     assert await run("quota") == (0, "no quotas")

@@ -11,6 +11,7 @@ from tests.cli.support import copycat, finish, servers_in, start, wait_until
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 
 
+@pytest.mark.long
 def test_nothing_is_lost_and_nothing_stays_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     done = copycat("demo", "--json", "--seconds", "0.5")

@@ -124,6 +124,7 @@ async def test_a_member_goes_on_without_its_gateway_until_that_can_begin(
         await server.close()
 
 
+@pytest.mark.long
 async def test_the_judge_of_the_member_decides_here_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("copycat.etcd.service.CHECK_SECONDS", 0.05)
     certificates = Certificates(tmp_path)

@@ -117,6 +117,7 @@ async def test_without_certificates_a_full_member_serves_until_it_misses_a_rule(
         assert await port.status("cluster/member/list") == 503
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mode", [None, "watch", "on"])
 async def test_a_revocation_applies_at_a_follower_that_has_not_heard_of_it_yet(
     mode: str | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -172,6 +173,7 @@ async def test_a_write_whose_body_arrives_after_the_revocation_is_refused(
             assert await late.status() == 403
 
 
+@pytest.mark.long
 async def test_a_watch_outlasts_an_outage_and_ends_at_a_member_that_misses_a_rule(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

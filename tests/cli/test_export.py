@@ -49,6 +49,7 @@ async def fill(members: str) -> None:
         await asyncio.gather(*(users.put(f"müller {number}", (number, b"\x00")) for number in range(3000)))
 
 
+@pytest.mark.long
 def test_an_export_goes_into_another_cluster_and_comes_out_the_same(
     clusters: list[str], tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -119,6 +120,7 @@ def test_a_resource_that_is_not_there_is_named(clusters: list[str], capfd: pytes
     assert "there is no resource 'user'; there are: 'users'" in err
 
 
+@pytest.mark.long
 def test_the_commands_of_the_page_do_what_it_says(clusters: list[str], tmp_path: Path) -> None:
     page = (Path(__file__).parents[2] / "docs" / "how-to" / "export-and-import.md").read_text(encoding="utf-8")
     commands = [line.removeprefix("$ ") for line in page.splitlines() if line.startswith("$ copycat ")]

@@ -79,6 +79,7 @@ def through_pipe(place: Path, work: Callable[[str], Any]) -> tuple[Any, bytes]:
         pipe.unlink()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command", WRITING)
 def test_what_is_written_goes_where_the_name_leads(command: str, folder: Path) -> None:
     line, begins = WRITING[command], BEGINNINGS[command]
@@ -107,6 +108,7 @@ def test_what_is_written_goes_where_the_name_leads(command: str, folder: Path) -
         target.unlink()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command", READING)
 def test_what_is_read_comes_from_where_the_name_leads(command: str, folder: Path) -> None:
     name = WANTED.get(command, "script" if command == "simulate" else "text")

@@ -296,6 +296,7 @@ async def test_what_is_not_there_is_refused_saying_what_is(
     assert words in capsys.readouterr().err
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [

@@ -57,6 +57,7 @@ def replicas_of(directory: Path, members: str) -> list[CopycatReplica]:
     return [CopycatReplica(name, members, storage=Storage(directory / name)) for name in "abc"]
 
 
+@pytest.mark.long
 async def test_locks_are_free_ephemeral_entries_gone_and_tokens_above_all_that_were(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -49,6 +49,7 @@ def server(tmp_path: Path, member: str) -> Iterator["subprocess.Popen[str]"]:
         finish(process)
 
 
+@pytest.mark.long
 def test_a_server_answers_status(server: "subprocess.Popen[str]", member: str) -> None:
     done = copycat("status", member.removeprefix("a="), "--json")
 
@@ -259,6 +260,7 @@ def test_health_and_metrics_are_answered_where_http_says(tmp_path: Path, member:
     assert process.returncode == 0
 
 
+@pytest.mark.long
 def test_metrics_over_tls_are_for_those_who_have_the_right(tmp_path: Path, member: str) -> None:
     certificates, (port, plain) = Certificates(tmp_path), free_ports(2)
     files = {name: certificates.user(name) for name in ("admin", "boss", "prometheus", "orders", "stolen")}

@@ -160,6 +160,7 @@ async def test_reading_and_deleting_create_nothing(cc: Copycat, run: Run) -> Non
     assert await cc.paths() == []
 
 
+@pytest.mark.long
 async def test_what_cannot_be_done_says_what_can(cc: Copycat, run: Run) -> None:
     await cc.create("users", DistributedMap)
     await cc.create("limit", DistributedAtomicValue)
@@ -373,6 +374,7 @@ async def test_what_one_member_has_is_shown_with_its_age_on_stderr(cc: Copycat, 
     assert (await run("get", "nothing", "--stale"))[0] == 1
 
 
+@pytest.mark.long
 async def test_one_member_shows_each_type_as_the_cluster_does(cc: Copycat, run: Run) -> None:
     for name, module in SHIPPED.items():
         await cc.create(name, getattr(import_module(module), name))

@@ -39,6 +39,7 @@ def ample(seed: int, **changes: float) -> Report:
     return report
 
 
+@pytest.mark.long
 def test_a_seed_that_failed_says_how_to_run_it_again(report: Report) -> None:
     bad = replace(report, problems=["25: a token is gone"])
 
@@ -52,6 +53,7 @@ def test_a_seed_that_failed_says_how_to_run_it_again(report: Report) -> None:
     assert summary([report, bad], 2, 1.0)["failed"] == [1]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("changes", "what"),
     [
@@ -105,6 +107,7 @@ def test_it_says_how_far_it_is_as_it_goes(monkeypatch: pytest.MonkeyPatch, capsy
     assert capsys.readouterr().err.splitlines() == ["1 of 3 seeds, 0 failed", "2 of 3 seeds, 1 failed"]
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_a_run_says_the_same_of_a_seed_as_another(report: Report) -> None:
     done = copycat("simulate", "--seed", "1", "--seeds", "2", "--seconds", "2", "--jobs", "2", "--json")
@@ -151,6 +154,7 @@ def _keep_logging() -> Iterator[None]:
     logging.disable(logging.NOTSET)
 
 
+@pytest.mark.long
 def test_a_script_is_run_and_told_like_a_seed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = tmp_path / "script.txt"
     file.write_text(TEXT)
@@ -160,6 +164,7 @@ def test_a_script_is_run_and_told_like_a_seed(tmp_path: Path, capsys: pytest.Cap
     assert capsys.readouterr().out.startswith(f"seed 5: ok, trace {parse(TEXT).run().trace}")
 
 
+@pytest.mark.long
 def test_with_a_seed_a_script_has_other_luck(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = tmp_path / "script.txt"
     file.write_text(TEXT)
@@ -171,6 +176,7 @@ def test_with_a_seed_a_script_has_other_luck(tmp_path: Path, capsys: pytest.Capt
     assert whole["script"] == TEXT.replace("seed 5", "seed 6")
 
 
+@pytest.mark.long
 def test_what_a_seed_draws_is_written_to_a_file(tmp_path: Path) -> None:
     file = tmp_path / "script.txt"
 
@@ -181,6 +187,7 @@ def test_what_a_seed_draws_is_written_to_a_file(tmp_path: Path) -> None:
     assert file.read_text() == str(Script.of(report))
 
 
+@pytest.mark.long
 def test_a_seed_that_fails_is_made_small_and_written_to_a_file(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -202,11 +209,13 @@ def test_a_seed_that_fails_is_made_small_and_written_to_a_file(
     assert small.settings.pace == Settings().pace
 
 
+@pytest.mark.long
 def test_a_seed_that_does_not_fail_has_nothing_to_make_small(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["simulate", "--seed", "1", "--seconds", "2", "--shrink"]) == 0
     assert " of 200: " not in capsys.readouterr().out
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [

@@ -3,12 +3,15 @@
 import asyncio
 from collections import Counter
 
+import pytest
+
 from copycat.collections import DistributedMap
 from copycat.opening import open as open_copycat
 
 VALUE = bytes(1_000_000)
 
 
+@pytest.mark.long
 async def test_many_large_values_are_read_at_once_and_a_server_sends_no_more_than_its_client_reads() -> None:
     async with open_copycat() as cc:
         values = await cc.create("values", DistributedMap[int, bytes])

@@ -111,6 +111,7 @@ async def test_what_is_there_all_the_time_comes_once_whatever_comes_and_goes(
     assert set(range(-40, 40, 2)) <= set(seen)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(10))
 def test_a_range_is_what_sorting_and_cutting_gives(seed: int) -> None:
     """Asked between the changes, for each question brings the order up to date."""

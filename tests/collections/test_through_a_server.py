@@ -58,6 +58,7 @@ async def test_many_keys_come_page_by_page() -> None:
         assert [key async for key, _ in users.items("user 24")] == [f"user 24{number:02}" for number in range(100)]
 
 
+@pytest.mark.long
 async def test_many_updates_that_find_large_values_go_on_with_these() -> None:
     """The values that are there have no room in one answer."""
     async with open_copycat() as cc:

@@ -378,6 +378,7 @@ async def awaited(walk: Walk) -> Any:
     return await walk
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_busy", [False, True], ids=["free", "busy"])
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize(("kind", "program"), PROGRAMS, ids=lambda each: getattr(each, "__name__", ""))

@@ -130,6 +130,7 @@ WAYS = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["a", "b"], ids=["replica", "client"])
 @pytest.mark.parametrize(("begin", "end"), WAYS)
 def test_nobody_is_let_in_before_who_worked_has_left(begin: Any, end: Any, name: str) -> None:

@@ -159,6 +159,7 @@ async def test_locks_terms_and_places_in_line_outlive_the_leader_of_the_cluster(
         leading.cancel()
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 async def test_increments_under_a_lock_are_never_lost_while_leaders_and_holders_come_and_go(seed: int) -> None:

@@ -309,6 +309,7 @@ def test_who_leaves_while_nobody_answers_is_gone_when_somebody_does() -> None:
     simulate(scenario, 1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_the_living_know_one_another_whoever_is_cut_off_or_leads(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:

@@ -45,6 +45,7 @@ def series() -> set[str]:
     return found
 
 
+@pytest.mark.long
 @needs_promtool
 def test_prometheus_takes_the_alerts_and_they_wake_whom_they_should() -> None:
     promtool("check", "rules", str(DEPLOY / "alerts.yaml"))

@@ -40,6 +40,7 @@ def test_the_image_runs_as_nobody_and_writes_to_its_volume_only() -> None:
     assert image.command == ["copycat", "server"]
 
 
+@pytest.mark.long
 def test_the_image_is_given_all_that_the_package_is_built_from(tmp_path: Path) -> None:
     root, source = DEPLOY.parent, tmp_path / "source"
     for line in (DEPLOY / "Dockerfile.dockerignore").read_text(encoding="utf-8").splitlines():
@@ -107,6 +108,7 @@ def blocks(language: str = "", section: str = "") -> list[str]:
     return [dedent(block) for _, block in found]
 
 
+@pytest.mark.long
 @pytest.mark.skipif(which("kubectl") is None, reason="needs kubectl")
 def test_the_kustomization_of_the_pages_makes_three_members_and_then_five(tmp_path: Path) -> None:
     yaml: Any = pytest.importorskip("yaml", reason="needs PyYAML: pip install pyyaml")

@@ -5,6 +5,8 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 from copycat.raft.server.status import KINDS, RUNBOOKS
 
 ROOT = Path(__file__).parent.parent.parent
@@ -65,6 +67,7 @@ def text_in(node: ast.AST) -> str:
     return "…".join(each for each in constants if isinstance(each, str))
 
 
+@pytest.mark.long
 def test_the_table_has_the_message_of_every_error_that_halts_a_member() -> None:
     listed = listed_messages()
     missing = []
@@ -81,12 +84,14 @@ def test_the_table_has_the_message_of_every_error_that_halts_a_member() -> None:
     assert missing == [], "add the cause to the table, and make sure that it cannot halt a working cluster"
 
 
+@pytest.mark.long
 def test_every_message_in_the_table_is_one_that_a_server_has() -> None:
     source = "…".join(text_in(module) for _, module in server_modules())
 
     assert [each for each in listed_messages() if each not in source] == []
 
 
+@pytest.mark.long
 def test_no_other_module_halts_a_member() -> None:
     found = {
         path.stem

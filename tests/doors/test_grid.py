@@ -9,6 +9,7 @@ from tests.doors import behind
 from tests.doors.grid import ACTS, PAGE, REASONS, SITUATIONS, Found, look, page
 
 
+@pytest.mark.long
 @pytest.mark.process
 @pytest.mark.timeout(300)
 async def test_every_door_lets_the_same_user_do_the_same_and_says_why_not(

@@ -161,6 +161,7 @@ def test_a_gateway_without_a_url_is_where_its_caller_found_it() -> None:
     on_a_gateway(scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("path", "body", "status", "code", "message"),
     [
@@ -275,6 +276,7 @@ def test_an_answer_that_is_too_large_says_whether_the_request_was_done(monkeypat
     on_a_gateway(scenario)
 
 
+@pytest.mark.long
 def test_a_full_disk_is_no_reason_to_ask_another_member() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         async with gateway(cluster) as etcd:

@@ -58,6 +58,7 @@ def test_a_huge_frame_or_a_caller_that_does_not_read_costs_the_connection() -> N
         assert transport.is_aborted
 
 
+@pytest.mark.long
 def test_without_h2_http_is_served_and_grpc_refused() -> None:
     program = """
 import sys

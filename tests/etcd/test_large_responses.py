@@ -86,6 +86,7 @@ def test_ranges_share_only_equal_records_and_only_while_they_are_in_use() -> Non
     assert in_flight.share(page)[0] is page[0]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("order", ["NONE", "DESCEND"])
 def test_clients_that_read_slowly_hold_one_copy_of_a_range_and_delay_no_other(order: str) -> None:
     async def scenario(etcd: Caller) -> None:
@@ -115,6 +116,7 @@ def test_clients_that_read_slowly_hold_one_copy_of_a_range_and_delay_no_other(or
     on_a_gateway(scenario)
 
 
+@pytest.mark.long
 def test_large_ranges_arrive_whole_by_grpc_and_unread_ones_hold_one_copy(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(etcd: GrpcCaller) -> None:
         await fill(Caller(etcd.app))

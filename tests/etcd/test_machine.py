@@ -90,6 +90,7 @@ def store() -> Store:
     return Store()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(2))
 def test_the_past_is_as_it_was(seed: int, monkeypatch: pytest.MonkeyPatch, store: Store) -> None:
     monkeypatch.setattr(history, "COUNT_MAX", 60)

@@ -52,6 +52,7 @@ def some_range(random: Random) -> RangeRequest:
     )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(20))
 def test_the_calculated_size_is_that_of_the_encoded_response(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     random = Random(seed)

@@ -128,6 +128,7 @@ def test_a_watch_that_is_cancelled_while_it_reads_the_past_ends_once() -> None:
     on_a_gateway(scenario)
 
 
+@pytest.mark.long
 def test_an_idle_watch_is_told_now_and_then_that_it_has_missed_nothing() -> None:
     async def scenario(etcd: Caller) -> None:
         async with etcd.stream(WATCH, create(progress_notify=True), create(B, watch_id=7)) as stream:

@@ -78,6 +78,7 @@ def test_who_waits_for_a_task_has_its_result(app: Any) -> None:
     assert celery.chain(add.s(1, 2), add.s(3), app=app)().get(timeout=SOON) == 6
 
 
+@pytest.mark.long
 def test_a_chord_goes_on_with_what_all_its_tasks_have_made(app: Any) -> None:
     add, total, fail = (app.tasks[name] for name in ("add", "total", "fail"))
     adds = [add.s(number, 1) for number in range(3)]
@@ -282,6 +283,7 @@ def parts(place: Location, path: str) -> int:
     return place.handle(f"celery/parts/{path}", DistributedMap).size()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("size", [(1 << 20) - 2000, 1 << 20, 16 << 20])
 def test_arguments_and_results_may_be_large_and_leave_nothing_behind(app: Any, place: Location, size: int) -> None:
     text = "x" * (size - 1)
@@ -307,6 +309,7 @@ def test_a_large_result_replaces_another_but_no_success(app: Any, place: Locatio
     app.backend.forget("replaced")
 
 
+@pytest.mark.long
 def test_results_of_a_group_may_be_more_than_one_answer_holds(app: Any) -> None:
     ids = [f"many-{number}" for number in range(17)]
     for each in ids:
@@ -332,6 +335,7 @@ def test_a_task_that_is_too_large_is_refused_where_it_is_sent(app: Any, place: L
         app.tasks["add"].delay("x" * (17 << 20), "")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", ["returned", "raised", "passed on"])
 def test_a_result_that_is_too_large_is_a_failure_with_the_reason_and_is_not_done_again(app: Any, how: str) -> None:
     task = app.tasks["too_much"]

@@ -188,6 +188,7 @@ def test_a_worker_holds_as_many_as_its_limit_of_all_queues_and_the_first_queue_c
     assert worker.wait(6) == [f"{queue} {number}" for queue in ("urgent", "usual") for number in range(3)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("limit", [1, 4])
 @pytest.mark.parametrize(
     ("strategy", "worker_options", "order"),

@@ -473,11 +473,13 @@ def urls(redis_server: RedisServer, url: str, monkeypatch: pytest.MonkeyPatch) -
     kombu.pools.reset()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
 def test_calls_of_kombu_have_the_results_that_they_have_on_redis(urls: tuple[str, str], seed: int) -> None:
     compare(Messaging(urls[0], seed), Messaging(urls[1], seed), 80)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
 def test_commands_have_the_results_that_they_have_on_redis(
     urls: tuple[str, str], redis_server: RedisServer, seed: int

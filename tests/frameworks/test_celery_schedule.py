@@ -230,6 +230,7 @@ for line in sys.stdin:
 """
 
 
+@pytest.mark.long
 @pytest.mark.process
 def test_a_beat_of_the_previous_release_and_a_new_one_never_both_send(tmp_path):
     place = Location(tmp_path / "data", setting="TEST")

@@ -343,6 +343,7 @@ def remote(place: Location) -> Iterator[Layer]:
     layer._location.copycat.close()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_socket", [True, False], ids=["socket", "queue"])
 async def test_a_change_by_another_process_applies_to_the_next_message(
     place: Location, remote: Layer, is_socket: bool
@@ -464,6 +465,7 @@ async def largest_step(counter: list[Any], total: int) -> int:
     return largest
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("sockets", "size_bytes", "receivers_max"), [(1500, 1, 64), (40, 100_000, 3)])
 async def test_a_broadcast_is_spread_over_iterations_of_both_loops(
     other: Layer, monkeypatch: pytest.MonkeyPatch, sockets: int, size_bytes: int, receivers_max: int

@@ -297,6 +297,7 @@ def generate(seed):
         yield "drain", 0, channel
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_a_random_program_has_the_same_results(compare, seed):
     both = await compare(capacity=1000)
@@ -304,6 +305,7 @@ async def test_a_random_program_has_the_same_results(compare, seed):
         await both.check(*call)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_channels_fill_up_at_the_same_message(compare, redis_server, seed):
     """Each worker has one socket, to which only that worker sends: the page lists the other cases."""
@@ -336,6 +338,7 @@ async def send_by_every_route(both, message, channels=ROUTES):
         await both.check("drain", 0, channel)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", VALUES | LARGE | REFUSED)
 async def test_a_value_arrives_in_the_same_form_or_is_refused(compare, name):
     message = {"type": "event", "value": (VALUES | LARGE | REFUSED)[name]}

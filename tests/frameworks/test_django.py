@@ -137,6 +137,7 @@ def entries(place: Location) -> DistributedCache[str, Any]:
     return place.handle("django/cache", DistributedCache[str, Any])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("alias", ["default", "copied"])
 @pytest.mark.parametrize(("write", "end"), list(zip(WRITES, ENDS, strict=True)))
 def test_a_large_value_is_kept_in_parts_that_no_call_shows_and_that_go_with_it(
@@ -155,6 +156,7 @@ def test_a_large_value_is_kept_in_parts_that_no_call_shows_and_that_go_with_it(
     assert entries.size() == 0
 
 
+@pytest.mark.long
 def test_a_cache_keeps_16_mib_and_answers_with_more(entries: DistributedCache[str, Any]) -> None:
     pages = {"largest": LARGE * 16} | {str(number): LARGE[:1_000_000] for number in range(16)}
 

@@ -388,6 +388,7 @@ def draw_session_call(random: Random) -> Call:
     return Call(one(["", "a"]) + call.name, call.arguments, call.options)
 
 
+@pytest.mark.long
 def test_session_calls_have_the_results_and_effects_that_they_have_on_redis(place, redis_server, runner):
     def stored(session: Any) -> tuple[bool, bool, dict[str, Any]]:
         key = session.session_key

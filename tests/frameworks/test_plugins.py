@@ -123,6 +123,7 @@ def test_a_wrong_place_is_refused_before_anything_is_opened() -> None:
         Location("data", setting="WHERE")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["__main__.py", "celery/__init__.py"])
 def test_a_file_of_the_package_that_is_run_finds_frameworks_and_standard_library(name: str) -> None:
     """Its folder comes first then, and has modules that are called as these."""
@@ -131,6 +132,7 @@ def test_a_file_of_the_package_that_is_run_finds_frameworks_and_standard_library
     assert (done.returncode, done.stderr) == (0, "")
 
 
+@pytest.mark.long
 def test_applications_with_namespaces_share_nothing_of_a_directory(tmp_path: Path) -> None:
     """Each door takes `open`; a URL of servers names its namespace itself."""
     limits, celery = pytest.importorskip("limits"), pytest.importorskip("celery")

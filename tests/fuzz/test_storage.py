@@ -68,6 +68,7 @@ SOUND_HEADS = st.builds(  # the checksum is right, whatever the fields say
 )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("read", [decode_header, verify_record, decode_record], ids=lambda each: each.__name__)
 @fuzz
 @given(data=damaged(RECORDS | SOUND_HEADS) | st.binary(max_size=80), offset=st.integers(0, 9))
@@ -105,6 +106,7 @@ def test_a_segment_header_is_read_or_said_to_be_damaged(data: bytes) -> None:
 LOGS = st.lists(st.tuples(BODIES, st.booleans()), min_size=1, max_size=8)  # bodies, and whether a flush follows
 
 
+@pytest.mark.long
 @fuzz
 @given(data=st.data(), blocks=LOGS, reopened=st.booleans())
 def test_a_log_on_a_rotten_disk_opens_with_a_prefix_of_what_was_written_and_stays_so(

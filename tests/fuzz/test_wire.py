@@ -34,6 +34,7 @@ pytestmark = pytest.mark.timeout(TIMEOUT)
 NUMBERS = st.integers(0, 2**64 - 1) | st.integers(0, 9)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", WIRE)
 @fuzz
 @given(data=st.data())
@@ -168,6 +169,7 @@ HEADS = [
 FRAMES = st.tuples(st.sampled_from(HEADS), DOCUMENTS).map(b"".join)
 
 
+@pytest.mark.long
 @fuzz
 @given(strange=st.lists(damaged(st.sampled_from(TO_CLIENTS)) | FRAMES))
 def test_nothing_a_server_sends_makes_a_client_raise_more_than_a_protocol_error(strange: list[bytes]) -> None:

@@ -177,12 +177,14 @@ def typed(value: Any) -> Any:
 # --- keys -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @given(KEYS)
 def test_a_key_comes_back_as_it_was(key: object) -> None:
     serializer = registered()
     assert typed(serializer.decode_key(serializer.encode_key(key))) == typed(key)
 
 
+@pytest.mark.long
 @given(KEYS, KEYS)
 def test_key_bytes_are_equal_exactly_when_the_keys_are_of_one_type_and_equal(one: object, other: object) -> None:
     serializer = registered()
@@ -228,6 +230,7 @@ def test_keys_are_limited_to_4_kib() -> None:
         assert caught.value.limit_bytes == 4096 < caught.value.size_bytes
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "keys",
     [
@@ -387,12 +390,14 @@ def test_a_key_from_the_wire_over_4_kib_is_refused() -> None:
 # --- values -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @given(VALUES)
 def test_a_value_comes_back_as_it_was(value: Any) -> None:
     serializer = registered()
     assert typed(serializer.decode_value(serializer.encode_value(value))) == typed(value)
 
 
+@pytest.mark.long
 @given(VALUES)
 def test_encoding_what_was_decoded_gives_the_same_bytes(value: Any) -> None:
     serializer = registered()
@@ -400,6 +405,7 @@ def test_encoding_what_was_decoded_gives_the_same_bytes(value: Any) -> None:
     assert serializer.encode_value(serializer.decode_value(data)) == data
 
 
+@pytest.mark.long
 @given(VALUES, VALUES)
 def test_values_encode_alike_exactly_when_they_are_alike(one: Any, other: Any) -> None:
     serializer = registered()
@@ -411,6 +417,7 @@ def test_a_set_encodes_alike_in_every_order(members: list[Any]) -> None:
     assert encode_value(set(members)) == encode_value({*members[::-1]})
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("count", [15, 16, 65_535, 65_536])
 def test_sets_and_maps_of_every_header_size(count: int) -> None:
     assert decode_value(encode_value(set(range(count)))) == set(range(count))
@@ -549,6 +556,7 @@ def test_a_wide_value_is_not_mistaken_for_a_deep_one() -> None:
     assert decode_value(encode_value(value)) == value
 
 
+@pytest.mark.long
 @given(VALUES, VALUES)
 def test_the_depth_is_measured_right_whatever_surrounds_it(before: Any, after: Any) -> None:
     """A value one too deep is refused and one just deep enough is not, among siblings of every kind."""
@@ -571,6 +579,7 @@ def test_garbage_values_raise_only_decode_error(data: bytes) -> None:
         pass
 
 
+@pytest.mark.long
 @settings(max_examples=100)
 @given(VALUES, st.data())
 def test_damaged_values_raise_only_decode_error(value: Any, data: st.DataObject) -> None:
@@ -692,6 +701,7 @@ def is_taken(code: Callable[[], object], refusal: type[SerializationError]) -> b
     return True
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", KEY_TYPES, ids=str)
 @given(KEYS | st.sampled_from(["a", 1, True, ("a", 1), (1, 2)]))
 def test_a_key_can_be_written_as_a_type_exactly_when_it_can_be_read_as_it(kind: Any, key: Any) -> None:

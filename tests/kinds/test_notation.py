@@ -68,6 +68,7 @@ def through_json(shown: Any) -> Any:
     return msgspec.json.decode(json.dumps(json.loads(msgspec.json.encode(shown))))
 
 
+@pytest.mark.long
 @settings(max_examples=150, deadline=None, derandomize=True)
 @given(values)
 def test_a_value_comes_back_as_the_very_bytes(value: Any) -> None:

@@ -26,6 +26,7 @@ def commands() -> list[str]:
     return [command for command in found if "backups/" not in command and "copycat/backup" not in command]
 
 
+@pytest.mark.long
 async def test_the_commands_of_the_page_do_what_it_says(tmp_path: Path) -> None:
     directory = tmp_path / "data"
     directory.mkdir()

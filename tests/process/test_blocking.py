@@ -91,6 +91,7 @@ sys.stdin.readline()
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("way", ["run", "hold"])
 def test_of_programs_that_end_in_order_each_has_ended_its_work_before_the_next_begins(way: str, tmp_path: Path) -> None:
     pipe = subprocess.PIPE

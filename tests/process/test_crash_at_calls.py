@@ -94,6 +94,7 @@ async def happens(directory: Path, injection: Injection) -> bool:
     return has_ended
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "injection",
     [

@@ -66,6 +66,7 @@ ENDS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("end", ENDS)
 def test_no_thread_is_under_way_after(end: str, tmp_path: Path) -> None:
     lines, status = ENDS[end]
@@ -77,6 +78,7 @@ def test_no_thread_is_under_way_after(end: str, tmp_path: Path) -> None:
     assert set(done.stdout.splitlines()) == {"[]"}, done.stderr
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("closed", ["<&-", ">&-", "2>&-", "<&- >&- 2>&-"])
 def test_a_program_without_standard_streams_ends_with_its_own_status(closed: str, tmp_path: Path) -> None:
     program = 'import sys\nfrom copycat import blocking\nwith blocking.open("data", shared=True): sys.exit(3)'

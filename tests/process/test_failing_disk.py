@@ -81,6 +81,7 @@ async def test_a_cluster_goes_on_without_the_member_whose_disk_failed(tmp_path: 
         cluster.kill()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("syncs", "status"), [(2, EXIT_STATUS), (3, EXIT_STATUS), (4, 1)])
 async def test_a_disk_that_fails_while_the_cluster_forms_ends_the_process(
     syncs: int, status: int, tmp_path: Path

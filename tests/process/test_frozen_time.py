@@ -55,6 +55,7 @@ cc.close()
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("library", FREEZE)
 def test_the_time_may_be_frozen_after_the_open(library: str, tmp_path: Path) -> None:
     pytest.importorskip(library)

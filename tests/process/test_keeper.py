@@ -57,6 +57,7 @@ async def kept(directory: Path) -> AsyncIterator[tuple[SharedCopycat, int]]:
     await end_of(keeper)
 
 
+@pytest.mark.long
 async def test_two_processes_have_one_and_it_ends_with_the_last_however_that_ends(tmp_path: Path) -> None:
     async with sharer(tmp_path, "lock") as last:
         async with shared(tmp_path) as cc:
@@ -130,6 +131,7 @@ SURROUNDINGS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("surroundings", SURROUNDINGS)
 async def test_it_begins_whatever_it_inherits(surroundings: str, tmp_path: Path) -> None:
     packages = tmp_path / "packages"
@@ -212,6 +214,7 @@ except ChildProcessError:
 """
 
 
+@pytest.mark.long
 @pytest.mark.skipif(not os.path.exists(f"/proc/self/task/{os.getpid()}/children"), reason="containers are Linux")
 @pytest.mark.parametrize(("starter", "ending"), [("itself", "last"), ("a child", "last"), ("a child", "killed")])
 def test_it_is_no_zombie_where_the_program_is_the_first_process(starter: str, ending: str, tmp_path: Path) -> None:

@@ -64,6 +64,7 @@ async def writing(cluster: ProcessCluster) -> AsyncIterator[Load]:
         await asyncio.gather(*(writer.client.close() for writer in writers))
 
 
+@pytest.mark.long
 async def test_nothing_acknowledged_is_lost_or_doubled_when_all_servers_are_killed(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster, writing(cluster) as load:
         for _ in range(ROUNDS):

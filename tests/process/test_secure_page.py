@@ -50,6 +50,7 @@ class SecuredCluster(ProcessCluster):
         return await ask_all(list(self.members.values()), self._answer_s, self.admin)
 
 
+@pytest.mark.long
 async def test_the_certificates_of_the_page_let_in_those_who_have_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

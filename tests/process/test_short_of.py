@@ -363,6 +363,7 @@ async def test_each_call_that_it_makes_is_known_here(role: str, forker: socket.s
     assert set(needy.made) - set(" ".join([*ERRORS.values(), NEVER_FAIL]).split()) == set()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("role", "shortage", "is_noticed"),
     [

@@ -43,6 +43,7 @@ def refusal(*arguments: str, status: int = 1) -> str:
     return done.stderr
 
 
+@pytest.mark.long
 def test_a_directory_that_may_not_be_written(tmp_path: Path) -> None:
     directory = tmp_path / "a"
     directory.mkdir(mode=0o500)
@@ -116,6 +117,7 @@ def make_another_version(path: Path, checksum_at: int) -> None:
     path.write_bytes(data)
 
 
+@pytest.mark.long
 @pytest.mark.slow
 async def test_a_wiped_directory_of_a_member(tmp_path: Path) -> None:
     async with running(tmp_path, 2) as cluster:
@@ -151,6 +153,7 @@ async def test_a_new_member_that_meets_a_cluster_which_does_not_list_it(tmp_path
         cluster.kill()
 
 
+@pytest.mark.long
 @pytest.mark.slow
 async def test_the_directory_of_a_member_of_another_cluster(tmp_path: Path) -> None:
     for name in ("one", "two"):

@@ -106,6 +106,7 @@ def start(data: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
         yield start
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("maker", [WEB, ROOT, "an administrator"])
 def test_each_takes_over_from_the_other_and_frees_its_locks(maker: int | str, data: Path, start: Start) -> None:
     if isinstance(maker, str):
@@ -122,6 +123,7 @@ def test_each_takes_over_from_the_other_and_frees_its_locks(maker: int | str, da
         holder = other
 
 
+@pytest.mark.long
 def test_a_private_directory_becomes_the_groups_while_it_is_in_use(start: Start) -> None:
     web, celery = start(WEB), start(CELERY)
     assert web.do("open(), lock(), count()") == "(None, None, 1)"
@@ -132,6 +134,7 @@ def test_a_private_directory_becomes_the_groups_while_it_is_in_use(start: Start)
     assert celery.do("lock(), count()") == "(None, 3)"
 
 
+@pytest.mark.long
 def test_the_keeper_of_one_serves_the_other_and_ends_with_it(data: Path, start: Start) -> None:
     celery, keeper = start(CELERY), start(WEB)
     assert celery.do(f"{SHARE}, count()") == "(None, 1)"

@@ -65,6 +65,7 @@ def saved(which: Release, disk: FaultyDisk, **more: Any) -> bytes:
     return disk.contents("a/metadata-a")
 
 
+@pytest.mark.long
 def test_while_no_level_is_above_one_members_write_and_say_what_they_always_did(old: Release) -> None:
     assert saved(HERE, FaultyDisk()) == saved(old, FaultyDisk())
 
@@ -142,6 +143,7 @@ class Renewed(MixedCluster):
             self._switch(name)
 
 
+@pytest.mark.long
 def test_a_client_of_an_earlier_release_is_told_too_much_at_once_and_one_of_this_release_hears_it_all(
     old: Release,
 ) -> None:
@@ -171,6 +173,7 @@ def test_a_client_of_an_earlier_release_is_told_too_much_at_once_and_one_of_this
         runner.run(main())
 
 
+@pytest.mark.long
 def test_too_slow_a_client_of_an_earlier_release_loses_its_session_and_one_of_this_release_its_place(
     old: Release, monkeypatch: pytest.MonkeyPatch
 ) -> None:

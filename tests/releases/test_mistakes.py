@@ -16,6 +16,7 @@ def answers() -> dict[str, str]:
     return found
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("line", "answer"), (mistakes.MISTAKES | mistakes.GUESSES).items())
 def test_a_line_is_answered(line: str, answer: str) -> None:
     assert answer in answers()[line]

@@ -80,6 +80,7 @@ def _is_too_large(result: Any) -> bool:
     return getattr(result, "kind", "") == RESULT_TOO_LARGE
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("level", LEVELS)
 def test_a_single_result_becomes_too_large_at_the_same_byte(level: int) -> None:
     pair = Pair(level)
@@ -91,6 +92,7 @@ def test_a_single_result_becomes_too_large_at_the_same_byte(level: int) -> None:
     pair.check_states()
 
 
+@pytest.mark.long
 def test_a_batch_exceeds_its_limit_at_the_same_byte() -> None:
     pair = Pair()
     first = pair.new.returning("list", MIB, 12)
@@ -158,6 +160,7 @@ RANGES = (
 )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kept", [0, 100])
 def test_etcd_transactions_have_the_same_sizes_and_effects(kept: int) -> None:
     pair = Pair()

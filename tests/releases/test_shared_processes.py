@@ -25,6 +25,7 @@ with blocking.open(sys.argv[1], shared=True, session_timeout=3600) as cc:  # non
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("commit", list(COMMITS)[1:], ids=list(COMMITS.values())[1:])
 def test_whoever_is_killed_the_other_release_goes_on_with_its_lock_and_all_data(commit: str, tmp_path: Path) -> None:
     """The directory changes hands each time. The lock is free because the next holder reads the will of the dead."""

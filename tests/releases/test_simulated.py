@@ -51,6 +51,7 @@ SINCE_0_2 = [
 """Kinds of work that clients of these releases do, too. Requests of etcd's clients are objects of one release."""
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("commit", list(COMMITS)[1:], ids=list(COMMITS.values())[1:])
 @pytest.mark.parametrize("works", SINCE_0_2, ids="-".join)
 def test_so_they_do_for_queues_transactions_and_what_else_came_with_0_2(

@@ -81,6 +81,7 @@ def test_so_are_queues_semaphores_histories_and_leases(directory: str, kept: Kep
     assert_state(kept, f"{directory}.state", [directory], tmp_path, THREADED_RESOURCES)
 
 
+@pytest.mark.long
 @since_0_2
 def test_a_shared_directory_and_the_keys_of_etcd_s_clients_have_everything_and_the_release_goes_on_with_them(
     kept: Kept, tmp_path: Path
@@ -164,6 +165,7 @@ def test_a_field_that_is_gone_and_a_value_that_has_changed_are_missed() -> None:
             assert_said(old, new, "")
 
 
+@pytest.mark.long
 async def test_the_release_goes_on_with_what_was_opened_here(kept: Kept, tmp_path: Path) -> None:
     old = released(kept.commit)
     async with alone(kept.copy(tmp_path, "alone")) as cc:

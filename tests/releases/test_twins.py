@@ -97,11 +97,13 @@ def each_and_all(kinds: list[str]) -> pytest.MarkDecorator:
     return pytest.mark.parametrize("kinds", [pytest.param(kinds, id="all"), *alone])
 
 
+@pytest.mark.long
 @each_and_all(SHIPPED)
 def test_replicas_of_two_releases_come_to_the_same_at_every_index(kinds: list[str], old: Release) -> None:
     assert_same(kinds, old, {})
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("commit", list(COMMITS)[1:], ids=list(COMMITS.values())[1:])
 @each_and_all(SHIPPED + SINCE_0_2)
 def test_they_do_so_at_the_highest_levels_of_the_earlier_one(kinds: list[str], commit: str) -> None:

@@ -171,6 +171,7 @@ def an_item_of_many_is_done(others: int) -> int:
     return effort(lambda: log.write(worker, log.targets[0], queue_machine.DONE, token))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("way", [a_session_begins_and_ends, a_session_of_before_a_snapshot_ends])
 @pytest.mark.parametrize("kind", [*SHIPPED, IdleResource, DiaryResource])
 def test_a_session_costs_nothing_at_resources_it_has_not_used(kind: Any, way: Callable[[Any, int], int]) -> None:
@@ -186,11 +187,13 @@ WORK = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("work", WORK)
 def test_whoever_goes_is_found_at_once(work: Callable[[int], int]) -> None:
     assert work(MANY) <= work(FEW) + 10
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", SHIPPED)
 def test_a_snapshot_looks_at_no_resource_before_it_is_its_turn(kind: Any) -> None:
     assert a_snapshot_is_begun(kind, MANY) == a_snapshot_is_begun(kind, FEW)
@@ -248,6 +251,7 @@ def test_effort_grows_with_what_is_looked_at() -> None:
     assert effort(lambda: look(MANY)) > effort(lambda: look(FEW)) + MANY // 2
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", [each for each in SHIPPED if each is not EtcdStore])  # of which a cluster has one
 def test_the_operations_of_a_shipped_class_are_not_registered_again_for_each_resource(kind: Any) -> None:
     log, machine = Log(kind, 0), kind.machine_class()

@@ -87,6 +87,7 @@ COMMANDS: dict[str, Request] = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", COMMANDS)
 def test_the_result_of_a_command_is_not_built(name: str, member: Member) -> None:
     batch = member.batch(*COMMANDS[name](member))
@@ -150,6 +151,7 @@ def test_unreadable_queries_do_not_get_millions_of_errors(member: Member) -> Non
         assert member.executor.query(None, bytes(count), count) is None
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kept", [0, 100])
 def test_deleting_a_range_does_not_copy_it(kept: int, member: Member) -> None:
     member.run([member.etcd, 0, etcd.KEEP, kept])
@@ -161,6 +163,7 @@ def test_deleting_a_range_does_not_copy_it(kept: int, member: Member) -> None:
     assert len(member.executor.machines.machine(member.etcd)) == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_one_block", [True, False])
 def test_equal_results_that_wait_for_acknowledgement_share_their_memory(is_one_block: bool, member: Member) -> None:
     sessions = [member.register() for _ in range(10)]
@@ -175,6 +178,7 @@ def test_equal_results_that_wait_for_acknowledgement_share_their_memory(is_one_b
     assert all(decode_results(run.data) == [bytes(MIB)] for run in runs)
 
 
+@pytest.mark.long
 def test_equal_results_and_events_share_their_memory_after_a_snapshot(member: Member) -> None:
     put = member.put(b"large", b"", map_machine.PUT_IF_ABSENT)
     member.apply(*[member.batch(put, acknowledges=False) for _ in range(COUNT)])
@@ -188,6 +192,7 @@ def test_equal_results_and_events_share_their_memory_after_a_snapshot(member: Me
     assert [each.runs for each in restored.sessions] == [each.runs for each in member.executor.sessions]
 
 
+@pytest.mark.long
 def test_an_event_for_many_handles_is_kept_once(member: Member) -> None:
     member.run(*[[member.amplifier, instance, LISTEN] for instance in range(COUNT)])
     with little_memory():
@@ -198,6 +203,7 @@ def test_an_event_for_many_handles_is_kept_once(member: Member) -> None:
     assert snapshot_bytes > COUNT * MIB
 
 
+@pytest.mark.long
 def test_an_event_for_many_handles_is_kept_once_after_a_snapshot(member: Member) -> None:
     member.run(*[[member.amplifier, instance, LISTEN] for instance in range(100, 100 + COUNT)])
     member.run([member.amplifier, 0, PUBLISH, False, MIB // 4, 1], [member.amplifier, 0, PUBLISH, False, 1000, 1])

@@ -263,6 +263,7 @@ odd_operations = st.builds(
 )
 
 
+@pytest.mark.long
 @settings(max_examples=60, deadline=None)
 @given(st.lists(odd_operations, min_size=2, max_size=6))
 def test_an_operation_comes_out_alone_as_it_does_among_others(operations: list[list[Any]]) -> None:
@@ -298,6 +299,7 @@ listens = st.just([LISTEN, ADDED, None])
 runs = st.one_of(*(st.lists(kind, min_size=1, max_size=6) for kind in (puts, good_puts, puts | short_puts, removes)))
 
 
+@pytest.mark.long
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.one_of(runs, gets.map(lambda get: [get] * 3), listens.map(lambda row: [row])), max_size=8))
 def test_a_map_does_many_puts_and_gets_as_it_does_them_one_by_one(batches: list[list[list[Any]]]) -> None:

@@ -54,6 +54,7 @@ def outcome(function: Any, *arguments: Any) -> Any:
     return found, [*map(type, found)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("method", METHODS, ids=str)
 def test_every_row_is_read_as_on_the_longer_way(method: Any) -> None:
     serializer = Serializer()

@@ -71,6 +71,7 @@ def built_in_operations() -> Iterator[tuple[str, int]]:
             yield from ((host.machine.type_name, each) for each in (*table.commands, *table.queries, *table.checks))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(ROUND))
 def test_restored_and_queried_replicas_agree_with_one_that_is_neither(seed: int) -> None:
     check_seed(seed)
@@ -99,6 +100,7 @@ def test_further_seeds_pass_and_exercise_every_operation_timer_and_act() -> None
     assert missing == set()
 
 
+@pytest.mark.long
 def test_the_property_finds_a_bound_that_is_counted_in_derived_state(monkeypatch: pytest.MonkeyPatch) -> None:
     """With all items in one heap, the queue behaves as it did before version 5."""
     monkeypatch.setattr(QueueMachine, "_make_ready", lambda queue, id_, _until: heappush(queue._ready, id_))

@@ -41,6 +41,7 @@ def check(kinds: list[str], plan: list[tuple[Any, ...]]) -> None:
     assert one == other
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_replica_goes_on_from_any_snapshot_of_a_resource(kind: str) -> None:
     @settings(max_examples=20, deadline=None)
@@ -52,6 +53,7 @@ def test_a_replica_goes_on_from_any_snapshot_of_a_resource(kind: str) -> None:
     go_on()
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @settings(max_examples=10, deadline=None)
 @given(st.lists(steps(list(KINDS)), max_size=25))
@@ -218,6 +220,7 @@ def again(history: History) -> Replica:
     return fresh
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_a_snapshot_is_of_one_moment_whatever_happens_before_it_is_written(seed: int) -> None:
     """Commands, timers, ends of sessions, deletions, levels: each state is looked at before it changes."""
@@ -240,6 +243,7 @@ def test_a_snapshot_is_of_one_moment_whatever_happens_before_it_is_written(seed:
     assert not executor.context.looks
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_a_snapshot_is_of_one_moment_while_it_is_copied_in_steps(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Here every state is a large one. Some records are made between two changes, and some steps of copies."""

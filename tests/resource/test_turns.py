@@ -73,6 +73,7 @@ async def read_all(handle: Any) -> list[Any]:
     return [each async for each in handle.items()]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
 async def test_of_entries_that_end_together_each_block_removes_as_many(kind: Any) -> None:
     async def most(count: int) -> int:
@@ -107,6 +108,7 @@ async def test_none_of_them_is_counted_read_or_listed_from_then_on(kind: Any) ->
         assert await handle.get_many([last, FEW]) == {FEW: FEW}
 
 
+@pytest.mark.long
 async def test_a_command_finds_none_of_them() -> None:
     replicas, users = await some_with_entries_that_end(DistributedMap, MANY)
     replicas.tick()
@@ -137,6 +139,7 @@ async def test_an_id_of_one_of_them_is_free() -> None:
         assert job.item == "again"
 
 
+@pytest.mark.long
 async def test_a_worker_gets_an_item_behind_very_many_of_them_with_the_same_effort() -> None:
     async def taking(count: int) -> int:
         replicas, jobs = await some_with_entries_that_end(DistributedQueue, count, others=1)
@@ -169,6 +172,7 @@ async def test_many_values_end_together(kind: Any, after: object) -> None:
     assert await handles[-1].get() == 2
 
 
+@pytest.mark.long
 async def test_what_else_is_due_does_not_wait_for_them() -> None:
     replicas, _ = await some_with_entries_that_end(DistributedMap, MANY)
     cc = await connect(replicas)
@@ -182,6 +186,7 @@ async def test_what_else_is_due_does_not_wait_for_them() -> None:
     assert replicas.replicas[0].executor.is_late
 
 
+@pytest.mark.long
 async def test_a_member_that_joins_meanwhile_removes_the_same_with_each_block() -> None:
     replicas, _ = await some_with_entries_that_end(DistributedMap, MANY)
     replicas.tick()
@@ -196,6 +201,7 @@ async def test_a_member_that_joins_meanwhile_removes_the_same_with_each_block() 
     assert list(capture(joined.executor)) == list(capture(replicas.replicas[0].executor))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("ttl", [None, 10])
 @pytest.mark.parametrize("way", ["clear", "delete"])
@@ -254,6 +260,7 @@ async def with_entries_of_a_session(kind: Any, count: int) -> tuple[Replicas, in
     return replicas, session, others
 
 
+@pytest.mark.long
 @each_with_sessions
 @pytest.mark.parametrize("is_lost", [False, True])
 async def test_the_entries_of_a_session_are_gone_at_once_and_leave_memory_in_parts(kind: Any, is_lost: bool) -> None:
@@ -276,6 +283,7 @@ async def test_the_entries_of_a_session_are_gone_at_once_and_leave_memory_in_par
     assert await most(5_000) < 1.1 * await most(2_000)
 
 
+@pytest.mark.long
 @each_with_sessions
 @pytest.mark.parametrize("seconds", [0, 0.1, 10])
 async def test_they_return_in_parts_whether_they_have_left_or_not(kind: Any, seconds: float) -> None:
@@ -294,6 +302,7 @@ async def test_they_return_in_parts_whether_they_have_left_or_not(kind: Any, sec
     assert await most(4 * RETURNED_AT_ONCE) < 1.1 * await most(2 * RETURNED_AT_ONCE)
 
 
+@pytest.mark.long
 @each_with_sessions
 @pytest.mark.parametrize("level", [Level.SESSIONS_LEARN, Level.TIMERS_IN_PARTS])
 async def test_a_client_of_any_release_has_them_all_back(kind: Any, level: Level) -> None:
@@ -348,6 +357,7 @@ async def what_users_see(kind: Any, seed: int) -> list[Any]:
     return seen
 
 
+@pytest.mark.long
 @each_with_sessions
 @pytest.mark.parametrize("seed", [1, 2])
 async def test_users_see_the_same_as_if_they_went_and_returned_at_once(
@@ -361,6 +371,7 @@ async def test_users_see_the_same_as_if_they_went_and_returned_at_once(
     assert await what_users_see(kind, seed) == at_once
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", [DistributedMap, DistributedSet, DistributedCache])
 async def test_listeners_and_watchers_miss_it_when_very_much_is_cleared(
     kind: Any, monkeypatch: pytest.MonkeyPatch
@@ -388,6 +399,7 @@ async def test_listeners_and_watchers_miss_it_when_very_much_is_cleared(
     assert await one(3_000) <= await one(300) + 50
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_ranged", [False, True])
 async def test_the_first_page_after_many_removals_is_found_in_parts(
     is_ranged: bool, monkeypatch: pytest.MonkeyPatch
@@ -409,6 +421,7 @@ async def test_the_first_page_after_many_removals_is_found_in_parts(
     assert await one(3_000) <= await one(600) + 50
 
 
+@pytest.mark.long
 async def test_items_that_are_set_aside_are_listed_a_page_at_a_time() -> None:
     async def one(count: int) -> int:
         replicas = Replicas(DistributedQueue)

@@ -41,6 +41,7 @@ async def test_within_a_process_no_function_is_called_in_vain(kind: Any) -> None
     assert await count_calls(kind, 1) == TASKS
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", [DistributedMap, DistributedAtomicValue])
 @virtual
 async def test_between_processes_a_function_is_called_about_as_often_as_there_are_updates(kind: Any) -> None:

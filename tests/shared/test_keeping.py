@@ -247,6 +247,7 @@ print([name for name in {NOT_NEEDED} if sys.modules.get(name)])
 """
 
 
+@pytest.mark.long
 def test_a_keeper_loads_nothing_that_only_programs_need() -> None:
     paths = [str(PROGRAM.parents[2]), str(Path(msgspec.__file__).parents[1])]
     loaded = subprocess.run(

@@ -59,6 +59,7 @@ def test_a_lock_stays_however_long_the_holder_stands_still() -> None:
     simulate_machine(scenario)
 
 
+@pytest.mark.long
 def test_a_lock_stays_however_long_the_next_holder_reads(monkeypatch: pytest.MonkeyPatch) -> None:
     run = SameLoop.run
 

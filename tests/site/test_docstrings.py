@@ -4,6 +4,7 @@ from inspect import signature
 from pathlib import Path
 
 import griffe
+import pytest
 from tools.site.docstrings import DataStructs
 
 from copycat import CopycatReplica
@@ -13,6 +14,7 @@ from copycat.util.statistics import Latencies
 ROOT = Path(__file__).parent.parent.parent
 
 
+@pytest.mark.long
 def test_a_constructor_that_takes_options_is_shown_with_each_and_its_explanation() -> None:
     package = griffe.load(
         "copycat",
@@ -28,6 +30,7 @@ def test_a_constructor_that_takes_options_is_shown_with_each_and_its_explanation
     assert all(f"**`{name}`**" in construct.docstring.value for name in ("members", "level_max", "session_timeout"))
 
 
+@pytest.mark.long
 def test_what_a_struct_is_made_of_is_shown_as_that_of_a_dataclass() -> None:
     package = griffe.load(
         "copycat",

@@ -179,6 +179,7 @@ async def use_lock(caller: Caller, lock: DistributedLock) -> None:
         await caller.record("unlock", partial(lock.unlock, token), value=token)
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(1))
 async def test_a_lock_has_one_holder_and_growing_tokens_while_leaders_stop_and_links_are_cut(seed: int) -> None:
@@ -235,6 +236,7 @@ async def listen(caller: Caller, topic: DistributedTopic[str], is_ready: asyncio
         caller.ok(message)
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(1))
 async def test_a_topic_reaches_all_once_and_in_one_order_while_leaders_stop_and_links_are_cut(seed: int) -> None:

@@ -338,6 +338,7 @@ class Hides(Fragile):
         self.hidden: list[int] = []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("make", "error", "message"),
     [

@@ -75,6 +75,7 @@ JSON = st.recursive(
 ANYTHING = JSON | st.binary() | st.tuples(st.integers(), st.binary()) | st.sets(st.integers(), max_size=1)
 
 
+@pytest.mark.long
 @given(key=ANYTHING, value=ANYTHING, answer=ANYTHING | st.just(UNSTATED), facts=st.dictionaries(st.text(), JSON))
 def test_what_is_written_is_read(key: Any, value: Any, answer: Any, facts: dict[str, Any]) -> None:
     facts = json.loads(json.dumps(facts, allow_nan=True).replace("NaN", "0").replace("Infinity", "0"))

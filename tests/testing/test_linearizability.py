@@ -55,6 +55,7 @@ MODELS: list[tuple[Any, Model[Any]]] = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("calls", "model"), MODELS, ids=["value", "map", "whole map", "counter", "lock"])
 @settings(max_examples=80, deadline=None)
 @given(data=st.data())
@@ -67,6 +68,7 @@ def test_the_verdict_is_that_of_trying_every_order(calls: Any, model: Model[Any]
     assert bool(verdict) == is_linearizable(operations, model)
 
 
+@pytest.mark.long
 @settings(max_examples=200, deadline=None)
 @given(overlapping(GROUP))
 def test_joining_early_and_leaving_late_is_never_worse(operations: list[Operation]) -> None:
@@ -241,6 +243,7 @@ def test_what_keeps_to_the_model_is_linearizable(seed: int, unknown: float) -> N
     assert verdict, verdict.explanation
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.parametrize("unknown", [0.0, 0.03])
 def test_one_value_that_nobody_wrote_is_found_and_named(seed: int, unknown: float) -> None:
@@ -283,6 +286,7 @@ def test_a_thousand_operations_of_five_clients_take_a_few_steps_each(seed: int) 
     assert verdict.operations == 1000
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_ten_thousand_operations_do_not_take_more_steps_each_than_a_thousand(seed: int) -> None:
     assert check(simulated(seed, count=10_000), ValueModel(), steps_max=100_000)

@@ -15,6 +15,7 @@ UNUSED = range(18_000, 20_000)
 OTHER = "from copycat.testing.processes import free_ports; print(*free_ports(100))"
 
 
+@pytest.mark.long
 def test_no_two_processes_are_given_the_same_ports() -> None:
     others = [subprocess.Popen([sys.executable, "-c", OTHER], stdout=subprocess.PIPE, text=True) for _ in range(2)]
     given = [free_ports(100), *(list(map(int, other.communicate()[0].split())) for other in others)]

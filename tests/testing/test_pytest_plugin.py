@@ -47,6 +47,7 @@ def told(pytester: pytest.Pytester, text: str, *arguments: str) -> str:
     return result.stdout.str() + result.stderr.str()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("way", WAYS)
 def test_an_async_test_runs_in_virtual_time_on_a_cluster_that_has_begun(way: str, pytester: pytest.Pytester) -> None:
     result = run(
@@ -100,6 +101,7 @@ def test_not_async():
     result.assert_outcomes(passed=4)
 
 
+@pytest.mark.long
 def test_the_marker_says_what_the_cluster_is_and_runs_once_for_each_seed(pytester: pytest.Pytester) -> None:
     result = run(
         pytester,
@@ -151,6 +153,7 @@ class TestIt:
         assert name in result.stdout.str()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("way", WAYS)
 def test_a_failure_tells_the_seed_and_how_to_run_it_again(way: str, pytester: pytest.Pytester) -> None:
     text = """
@@ -185,6 +188,7 @@ async def test_it(copycat_cluster):
     assert "1 failed" in shown
 
 
+@pytest.mark.long
 def test_the_command_line_can_ask_for_more_seeds_than_the_marker(pytester: pytest.Pytester) -> None:
     text = """
 @pytest.mark.copycat(seeds=[77])
@@ -197,6 +201,7 @@ async def test_it(copycat_cluster):
     assert "--copycat-seeds: there is 1 seed at least, not 0" in told(pytester, text, "--copycat-seeds", "0")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("marker", "message"),
     [
@@ -223,6 +228,7 @@ async def test_it(copycat_cluster):
     )
 
 
+@pytest.mark.long
 def test_a_marked_test_without_a_cluster_and_a_cluster_in_a_plain_test_are_told(pytester: pytest.Pytester) -> None:
     assert "test_it is marked with copycat and does not take copycat_cluster" in told(
         pytester, "@pytest.mark.copycat(members=5)\nasync def test_it(): pass"
@@ -239,6 +245,7 @@ def test_the_plugin_is_found_by_pytest_when_the_package_is_installed() -> None:
     assert not [each for each in project["dependencies"] if "pytest" in each]
 
 
+@pytest.mark.long
 def test_pytest_loads_the_package_as_it_is_where_it_was_installed_with_the_plugin(tmp_path: Path) -> None:
     installed = tmp_path / "site" / "copycat_raft-0.dist-info"
     installed.mkdir(parents=True)
@@ -271,6 +278,7 @@ assert set(sys.modules) - before == {{{MODULE!r}}}, set(sys.modules) - before
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
+@pytest.mark.long
 def test_the_plugin_asks_nothing_of_pytest_that_older_versions_have_not() -> None:
     """Goal: it loads with pytest 6 and pluggy 1.0, whose hooks know no `wrapper` and which name fewer types."""
     program = f"""
@@ -289,6 +297,7 @@ import {MODULE}
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("module", [MODULE, "copycat.testing.pytest_plugin"])
 def test_the_plugin_can_be_named_where_pytest_does_not_find_it(module: str, tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text("async def test_it(copycat_cluster): pass")
@@ -297,6 +306,7 @@ def test_the_plugin_can_be_named_where_pytest_does_not_find_it(module: str, tmp_
     subprocess.run([sys.executable, "-m", "pytest", "-p", module], cwd=tmp_path, env=environment, check=True)
 
 
+@pytest.mark.long
 def test_copycat_testing_does_without_pytest() -> None:
     program = "import sys; sys.modules['pytest'] = None; import copycat_trials.seeds.shrink"
 

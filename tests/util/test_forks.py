@@ -187,6 +187,7 @@ def fork_during_import(folder: Path, module: str, thread: str) -> set[str]:
     return set(forked.run(command, capture_output=True, text=True, check=True, timeout=60).stdout.split())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("module", "thread"), [("slow", "copycat-loading"), ("copycat.slow", "program"), ("uvloop", "program")]
 )

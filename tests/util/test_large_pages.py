@@ -37,6 +37,7 @@ def test_only_full_regions_of_data_can_be_on_large_pages(said: str, pieces: list
     assert list(full_pieces(said.splitlines(keepends=True))) == pieces
 
 
+@pytest.mark.long
 @pytest.mark.skipif(not REGIONS.exists(), reason="needs Linux")
 def test_what_is_in_memory_stays_as_it_is() -> None:
     with mmap.mmap(-1, 4 * PAGE_BYTES, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS) as memory:

@@ -56,6 +56,7 @@ def loaded(program: str, *rooms: str) -> set[str]:
     return {name for name in run(program + LOADED).split() if name.startswith(rooms)}
 
 
+@pytest.mark.long
 def test_programs_that_end_soon_load_no_server_where_others_hold_the_directory() -> None:
     """It would take twice as long. Who stays loads the rest a moment later: see `ReplicaHolder.get_ready_soon`."""
     for program in (SHORT, GET):
@@ -65,6 +66,7 @@ def test_programs_that_end_soon_load_no_server_where_others_hold_the_directory()
         }
 
 
+@pytest.mark.long
 def test_a_command_that_reads_a_map_loads_no_other_kind_of_resource() -> None:
     assert loaded(GET, *KINDS) == {
         *("collections", "collections.map", "collections.map_machine", "collections.watching"),
@@ -72,6 +74,7 @@ def test_a_command_that_reads_a_map_loads_no_other_kind_of_resource() -> None:
     }
 
 
+@pytest.mark.long
 def test_what_is_loaded_later_is_what_its_module_has() -> None:
     assert copycat.CopycatReplica is CopycatReplica
     assert raft.RaftServer is RaftServer

@@ -83,6 +83,7 @@ def test_a_browser_gets_a_runbook_as_a_page_whose_links_lead_to_others() -> None
     simulate(scenario)
 
 
+@pytest.mark.long
 def test_a_member_without_a_majority_is_left_alone_and_not_asked() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()

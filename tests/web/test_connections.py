@@ -233,6 +233,7 @@ async def test_a_client_that_never_reads_holds_little_and_is_disconnected(port: 
     await wait_until(lambda: not port.connections)
 
 
+@pytest.mark.long
 async def test_a_watch_may_fall_behind_for_longer_than_that(
     port: Port, shorten: Shorten, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -78,6 +78,7 @@ def opened(disk: FaultyDisk) -> tuple[int, int, int | None]:
     return log.base.index, log.last_index, log.faulty_from
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_spoilt", [False, True])
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_the_verdict_is_that_of_an_opening(seed: int, is_spoilt: bool) -> None:

@@ -244,6 +244,7 @@ def test_a_place_that_the_disk_cannot_read_is_damage_and_other_errors_are_told(m
             file.verify()
 
 
+@pytest.mark.long
 def test_a_file_that_shrinks_while_it_is_read_is_damage() -> None:
     """Only under another's hands, but then too."""
 

@@ -246,6 +246,7 @@ def host_shown(listening: ssl.SSLContext, dialling: ssl.SSLContext) -> Any:
     return [value for kind, value in (caller.getpeercert() or {})["subjectAltName"] if kind != "URI"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("asks", [True, False])
 @pytest.mark.parametrize("days", [20, 0.01, -3])
 def test_a_listener_for_other_programs_tells_when_its_certificate_ends(

@@ -412,6 +412,7 @@ async def test_tls_lets_a_server_listen_beyond_loopback(caplog: pytest.LogCaptur
     await transport.close()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("count", [1, 60], ids=["in one burst", "bit by bit"])
 @pytest.mark.parametrize("is_closed_first", [False, True], ids=["read on", "closed meanwhile"])
 async def test_what_waits_for_a_slow_reader_counts_under_tls_too_and_arrives(count: int, is_closed_first: bool) -> None:

@@ -182,6 +182,7 @@ def test_a_listener_without_tls_is_not_spoken_to(run: Run, certificates: Certifi
     run(test())
 
 
+@pytest.mark.long
 def test_a_dial_that_is_given_up_at_any_moment_leaves_nothing_behind(run: Run, certificates: Certificates) -> None:
     file = certificates.member("a")
 
@@ -230,6 +231,7 @@ def test_while_tls_is_optional_both_get_in_and_those_without_are_counted(run: Ru
     run(test())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("words", "answer"),
     [
@@ -367,6 +369,7 @@ def test_so_many_steps_of_handshakes_are_computed_in_a_turn_of_the_loop(run: Run
     run(test())
 
 
+@pytest.mark.long
 def test_more_callers_at_once_than_a_turn_has_steps_for_all_get_in(run: Run, certificates: Certificates) -> None:
     async def test() -> None:
         there, transport = Peer(), TcpTransport(tls=certificates.user("orders"))
@@ -397,6 +400,7 @@ def test_a_new_file_counts_for_new_connections_and_standing_ones_stay(run: Run, 
     run(test())
 
 
+@pytest.mark.long
 def test_another_ca_is_brought_in_without_a_moment_in_which_somebody_is_refused(
     run: Run, certificates: Certificates, tmp_path: Path
 ) -> None:

@@ -485,6 +485,7 @@ async def test_pools_are_forgotten_with_their_clients() -> None:
 # -- with everything around it -----------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.simulation
 @pytest.mark.parametrize("seed", range(3))
 def test_clients_that_share_a_connection_survive_its_server(seed: int) -> None:

@@ -458,6 +458,7 @@ async def live(seed: int, sent: Sent, *, thorough: bool) -> None:
         sent += map(repr, outcomes)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(10))
 def test_a_stream_of_commands_puts_nothing_off(seed: int) -> None:
     hurried, thorough = Sent(), Sent()

@@ -86,6 +86,7 @@ async def test_a_query_waits_for_the_commands_that_have_moved() -> None:
         await command
 
 
+@pytest.mark.long
 @freezes
 @virtual
 async def test_a_session_that_has_survived_takes_the_call(freeze: Freeze) -> None:

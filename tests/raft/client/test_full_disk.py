@@ -157,6 +157,7 @@ async def calls_behind_refused_writes(cluster: SimulatedCluster, seed: int) -> N
     cluster.heal()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(int(os.environ.get("FULL_DISK_SEEDS", len(CASES)))))
 def test_reads_and_removals_succeed_behind_writes_that_find_no_room(seed: int) -> None:
     members = 1 if seed % 3 == 2 else 3

@@ -493,6 +493,7 @@ def test_what_is_no_events_is_an_error(bad: bytes) -> None:
         EventInbox().receive(frame(queue(3), 0)[:17] + bad)
 
 
+@pytest.mark.long
 @given(st.randoms(use_true_random=False), st.lists(st.integers(1, 3), min_size=1, max_size=20))
 def test_whatever_is_lost_repeated_or_late_each_event_is_delivered_once_and_in_order(
     chance: random.Random, steps: list[int]
@@ -574,6 +575,7 @@ def test_what_is_no_part_of_a_batch_is_an_error(bad: bytes) -> None:
             EventInbox().receive(broken)
 
 
+@pytest.mark.long
 @given(st.randoms(use_true_random=False), st.lists(st.integers(1, 9), min_size=1, max_size=12))
 def test_however_batches_are_cut_lost_and_repeated_each_event_is_delivered_once_and_in_order(
     chance: random.Random, sizes: list[int]

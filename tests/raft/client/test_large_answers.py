@@ -12,6 +12,7 @@ from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 VALUE = bytes(1_000_000)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_read_before", [False, True])
 def test_many_reads_of_a_large_value_are_spread_out(has_read_before: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     query = LogExecutor.query

@@ -241,6 +241,7 @@ REPETITIONS = (World.repeat_on_the_way, World.repeat_on_the_way_back)
 """Of a frame on its connection, which only a test does."""
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_what_disks_have_no_room_for_is_taken_back_or_executed_once_and_never_both(seed: int) -> None:
     world = World(seed, has_small_disks=True)
@@ -248,6 +249,7 @@ def test_what_disks_have_no_room_for_is_taken_back_or_executed_once_and_never_bo
     world.check_everything()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_what_finds_no_memory_is_refused_or_executed_once_and_never_both(seed: int) -> None:
     world = World(seed, has_little_memory=True)
@@ -255,6 +257,7 @@ def test_what_finds_no_memory_is_refused_or_executed_once_and_never_both(seed: i
     world.check_everything()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_every_command_is_executed_at_most_once_and_in_order_and_every_outcome_is_true(seed: int) -> None:
     world = World(seed)

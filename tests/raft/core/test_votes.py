@@ -356,6 +356,7 @@ def test_an_election_is_lost_when_a_majority_can_no_longer_be_had(
     assert (member.raft.deadline_ms < deadline) is is_lost
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("delay_ms", "timeouts"), [((1, 2), 1.5), ((85, 95), 2)], ids=["near", "far apart"])
 def test_rivals_for_a_dead_leaders_place_split_no_votes(delay_ms: tuple[int, int], timeouts: float) -> None:
     """Also where a message needs nearly a heartbeat, and both campaign before they hear of each other."""

@@ -400,6 +400,7 @@ def test_a_session_of_an_earlier_level_ends_instead(client: int, in_force: int) 
     assert Ended(log.listener.id, End.OVERFLOWED) in log.tell("one more")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(12))
 def test_whatever_happens_each_handle_hears_all_in_order_but_for_gaps_that_are_told(seed: int) -> None:
     random = Random(seed)

@@ -58,6 +58,7 @@ def rot(directory: Path, name: str, share: float, *, pattern: str = "*.log") -> 
     path.write_bytes(content)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("names", ["abc", "ab", "bc"])
 async def test_a_majority_of_whole_directories_loses_nothing(tmp_path: Path, names: str) -> None:
     await written(tmp_path)

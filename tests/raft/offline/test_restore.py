@@ -174,6 +174,7 @@ async def joined(cluster: Cluster, name: str, restored: Restored) -> None:
     assert cluster.status(name).cluster_id == cluster.status("a").cluster_id
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("size", [1, 3])
 async def test_a_member_joins_right_after_a_restore_and_begins_with_the_restored_snapshot(
     size: int, tmp_path: Path
@@ -237,6 +238,7 @@ async def used(restored: dict[str, Restored], path: Path | None = None) -> tuple
         return first, cluster.status(await cluster.elected()).last_index
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("days", [0, 1, 400])
 async def test_a_backup_that_is_restored_again_gives_no_index_of_the_clusters_before(tmp_path: Path, days: int) -> None:
     """Members are restored at their own moments; in one of the clusters on hosts whose clocks differ by hours."""
@@ -314,6 +316,7 @@ async def test_members_are_started_with_the_list_they_were_restored_for(tmp_path
     await cluster.close()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("share", [0.0, 0.3, 0.9, 1.0])
 async def test_a_backup_that_is_cut_short_or_altered_is_refused(tmp_path: Path, share: float) -> None:
     path = tmp_path / "backup"

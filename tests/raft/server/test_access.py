@@ -247,6 +247,7 @@ async def test_a_later_right_cannot_be_granted_until_every_member_knows_it(right
             await admin.access.grant("ann", "", right | Right.READ)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("way", WAYS)
 async def test_no_member_lets_clients_of_etcd_in_when_the_last_right_there_is_gone(way: str, tmp_path: Path) -> None:
     async with ClusterOfUsers(3, directory=tmp_path) as cluster:

@@ -193,6 +193,7 @@ async def test_a_disk_that_is_full_leaves_nothing(tmp_path: Path) -> None:
 # -- leaders -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_when_the_leader_is_lost_another_gives_it_from_the_beginning(tmp_path: Path) -> None:
     async with make_cluster() as cluster:
         client = await cluster.client()

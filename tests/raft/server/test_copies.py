@@ -48,6 +48,7 @@ def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [record.getMessage() for record in caplog.records if "older copy" in record.getMessage()]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("while_running", [False, True])
 async def test_an_older_copy_is_told_so_grants_no_vote_until_it_is_refilled_and_then_counts_again(
     while_running: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch

@@ -94,6 +94,7 @@ QUESTIONS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("question", QUESTIONS)
 def test_it_says_nothing_of_what_a_later_leader_may_know_better(question: str) -> None:
     frame, answer = QUESTIONS[question]

@@ -245,6 +245,7 @@ def test_a_command_waits_for_room_within_its_time_and_is_then_executed_once() ->
     simulate(scenario, storage=STORAGE, seed=4)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("left", [MARK // 2, 0], ids=["below the mark", "no byte"])
 @pytest.mark.parametrize("seconds", [5.0, 5.2, 5.4, 5.6, 5.8])
 def test_commands_are_served_within_a_second_when_there_is_room_again(left: int, seconds: float) -> None:
@@ -263,6 +264,7 @@ def test_commands_are_served_within_a_second_when_there_is_room_again(left: int,
     simulate(scenario, storage=STORAGE, seed=3)
 
 
+@pytest.mark.long
 def test_sessions_live_begin_and_end_without_room_and_timers_fire() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         _, users = await opened(cluster, session_timeout=2.0)
@@ -330,6 +332,7 @@ def test_a_follower_without_room_goes_on_and_a_leader_without_it_may_be_replaced
     simulate(scenario, storage=STORAGE, seed=6)
 
 
+@pytest.mark.long
 def test_a_follower_that_is_full_takes_nothing_stays_and_catches_up_when_there_is_room(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -383,6 +386,7 @@ def test_a_leader_that_can_commit_nothing_for_want_of_others_room_refuses_comman
     simulate(scenario, storage=STORAGE, seed=9)
 
 
+@pytest.mark.long
 def test_on_equal_disks_clients_are_refused_before_any_follower_stops() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         client = await cluster.client()

@@ -166,6 +166,7 @@ async def break_the_members_links(cluster: Cluster, leader: str, chooser: random
             await asyncio.sleep(0)
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @SEEDS
 @pytest.mark.parametrize(
@@ -248,6 +249,7 @@ async def test_many_events_are_acknowledged_out_of_turn(monkeypatch: pytest.Monk
         await wait_until(lambda: all(queue(cluster, name, session).count <= 20 for name in cluster.servers))
 
 
+@pytest.mark.long
 async def test_a_client_that_reads_slowly_holds_up_nothing_and_hears_everything_in_the_end() -> None:
     async with Cluster(3, make=make) as cluster:
         await cluster.elected()
@@ -319,6 +321,7 @@ async def test_the_events_of_one_index_that_no_frame_holds_end_the_session_and_n
         assert len({index for _, index, _ in ended[0]}) == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_closed", [True, False])
 async def test_much_that_one_index_publishes_is_heard_by_all_whatever_becomes_of_the_connection(
     is_closed: bool,

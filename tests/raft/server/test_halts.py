@@ -131,6 +131,7 @@ def test_a_state_check_leaves_out_a_state_that_cannot_be_taken(error: str) -> No
     simulate(scenario, resources=[Fragile], options={"observer": None, "check_interval": 1})
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("error", Fragile.ERRORS)
 def test_a_quota_leaves_out_a_state_that_cannot_be_counted(error: str) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:

@@ -325,6 +325,7 @@ def test_leaders_that_change_because_somebody_asked_for_it_are_no_problem() -> N
     simulate(scenario)
 
 
+@pytest.mark.long
 def test_nothing_is_over_while_two_of_three_members_are_left() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
@@ -431,6 +432,7 @@ def test_of_two_whose_clocks_differ_both_say_so_until_one_is_set() -> None:
     simulate(scenario, 2)
 
 
+@pytest.mark.long
 def test_members_that_are_far_apart_are_told_which_election_timeout_fits() -> None:
     async def scenario(cluster: SimulatedCluster) -> str:
         server = server_of(cluster, cluster.leader())
@@ -456,6 +458,7 @@ def test_a_process_that_was_suspended_says_for_how_long(seconds: float, told: st
     simulate(scenario)
 
 
+@pytest.mark.long
 def test_a_restart_is_no_loss_of_the_sessions_that_expired_long_before() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()

@@ -91,6 +91,7 @@ async def test_commands_wait_until_a_snapshot_has_seen_all_and_the_loop_does_not
         assert await (await cc.create("jobs", Jobs)).turns() == [6]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_written", [False, True])
 @pytest.mark.parametrize("kind", [DistributedMap, DistributedSet, DistributedCache, DistributedQueue])
 async def test_no_turn_copies_a_whole_large_resource(
@@ -125,6 +126,7 @@ async def test_no_turn_copies_a_whole_large_resource(
     assert max(steps.values()) <= 10
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("to_compare", [False, True])
 def test_each_step_is_small_and_together_they_are_the_whole(to_compare: bool) -> None:
     encode, whole = Serializer().encode_attribute, Serializer().encode_state

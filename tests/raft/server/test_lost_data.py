@@ -189,6 +189,7 @@ def test_of_a_majority_that_was_put_back_while_all_were_down_no_write_is_lost_wi
     assert simulate(scenario, seed=seed) == (("no leader", None) if spared == "leader" else ("a leader", 2))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("founders", "joining"), [(1, "bc"), (2, "cde")])
 def test_founders_with_new_disks_whose_arguments_name_no_other_member_stop_when_their_cluster_greets_them(
     founders: int, joining: str
@@ -217,6 +218,7 @@ def test_founders_with_new_disks_whose_arguments_name_no_other_member_stop_when_
     simulate(scenario, members=founders, options={"observer": None})
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("opened", ["before", "after"])
 @pytest.mark.parametrize("late_seconds", [0.0, 3.0], ids=["at once", "while it waits at a member"])
 def test_a_client_stays_out_of_the_cluster_that_forms_when_all_disks_are_new(opened: str, late_seconds: float) -> None:
@@ -241,6 +243,7 @@ def test_a_client_stays_out_of_the_cluster_that_forms_when_all_disks_are_new(ope
     simulate(scenario, late="c", options={"observer": None})
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("arguments", ["name the others", "name no other"])
 @pytest.mark.parametrize(("elections", "starts"), [(0, 0), (2, 0), (0, 3)], ids=["same term", "earlier", "later"])
 def test_a_copy_from_when_a_member_was_alone_stops_and_disturbs_no_other(
@@ -287,6 +290,7 @@ def test_a_copy_from_when_a_member_was_alone_stops_and_disturbs_no_other(
     simulate(scenario, members=1, options={"observer": None})
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("place", [0.0, 0.1, 0.2])
 def test_a_log_that_is_damaged_from_when_its_member_was_alone_is_refilled_and_taken_for_no_copy(place: float) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:

@@ -102,6 +102,7 @@ def test_what_removes_gets_through_behind_any_number_of_commands_that_do_not() -
     simulate(scenario, options=OPTIONS, seed=2)
 
 
+@pytest.mark.long
 def test_what_removes_gets_through_behind_what_another_leader_may_have_taken() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         client = await cluster.client(session_timeout=20.0)

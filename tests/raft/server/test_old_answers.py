@@ -81,6 +81,7 @@ def test_a_leader_that_stood_still_answers_nothing_older_than_an_election_and_tw
     simulate(scenario, seed=seed)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("near_leader", [True, False])
 def test_a_leader_that_is_cut_off_and_who_follows_it_answer_nothing_older_either(near_leader: bool) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:

@@ -102,6 +102,7 @@ async def hang_its_disk(cluster: Cluster, leader: str, chooser: random.Random) -
 FAULTS = pytest.mark.parametrize("fault", [stop, lose_power, lose_power_and_return, cut_off, hang_its_disk])
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @SEEDS
 @FAULTS
@@ -110,6 +111,7 @@ async def test_order_holds_when_the_leader_is_lost(fault: Fault, seed: int) -> N
         await write_across(cluster, await cluster.client(session_timeout=30.0), seed, fault)
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @FAULTS
 async def test_order_holds_through_a_follower_when_the_leader_is_lost(fault: Fault) -> None:

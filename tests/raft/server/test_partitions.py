@@ -32,6 +32,7 @@ async def polls(cluster: Cluster, name: str, count: int = 2) -> None:
 # -- members that are missing ------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize(("size", "deaths"), [(1, 0), (2, 0), (3, 1), (4, 1), (5, 2)])
 async def test_a_cluster_goes_on_while_a_majority_lives_and_with_one_less_acknowledges_nothing(
@@ -159,6 +160,7 @@ async def test_a_member_that_was_cut_off_returns_without_a_new_term() -> None:
         assert {cluster.status(name).term for name in cluster.servers} == {term}
 
 
+@pytest.mark.long
 @pytest.mark.slow
 async def test_a_leader_on_the_side_of_the_majority_stays_in_its_term() -> None:
     async with Cluster(5) as cluster:

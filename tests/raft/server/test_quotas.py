@@ -99,6 +99,7 @@ async def test_bytes_are_those_that_are_there_and_removing_gives_them_back(clust
     assert await notes.add("x" * 2000) == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("place", ["leader", "follower"])
 async def test_a_user_who_calls_too_often_is_refused_and_others_are_not(cluster: ClusterOfUsers, place: str) -> None:
     leader = await cluster.elected()
@@ -190,6 +191,7 @@ async def test_who_may_administer_sets_quotas_once_permissions_are_on(cluster: C
         await ann.access.set_quota(path="carts")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mode", ["off", "watch", "on"])
 async def test_a_team_sees_the_quotas_that_can_refuse_its_calls(cluster: ClusterOfUsers, mode: str) -> None:
     admin = await cluster.user("admin")
@@ -292,6 +294,7 @@ def test_a_program_that_calls_again_and_again_costs_the_leader_a_few_refusals_a_
     simulate(scenario, members=1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("refusals", [0, 300], ids=["told at once", "held back"])
 @pytest.mark.parametrize("later", ["removal", "put"])
 def test_what_is_called_before_a_refusal_has_come_costs_no_other_command(later: str, refusals: int) -> None:

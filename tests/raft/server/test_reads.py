@@ -232,6 +232,7 @@ async def stop_while_fresh(cluster: Cluster, clock: StoppableClock, name: str) -
     await wait_until(stopped)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("level", [ConsistencyLevel.LINEARIZABLE, ConsistencyLevel.LINEARIZABLE_LEASE])
 async def test_a_read_sees_what_another_client_was_told_is_done_through_whichever_member(
     level: ConsistencyLevel,
@@ -335,6 +336,7 @@ def move_on(cluster: Cluster, client: RaftClient, name: str) -> None:
         cluster.network.break_links(name, client.connected_to)
 
 
+@pytest.mark.long
 @LEVELS
 async def test_a_client_sees_its_own_writes_at_whichever_server_it_turns_to(level: ConsistencyLevel) -> None:
     async with Cluster(3) as cluster:
@@ -345,6 +347,7 @@ async def test_a_client_sees_its_own_writes_at_whichever_server_it_turns_to(leve
             assert await get(client, "k", level) == number
 
 
+@pytest.mark.long
 @LEVELS
 async def test_what_a_client_sees_never_goes_back_at_whichever_server_it_turns_to(level: ConsistencyLevel) -> None:
     async with Cluster(3) as cluster:

@@ -264,6 +264,7 @@ NEEDS = {
 """What others need than `write` for commands and `read` for queries."""
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("place", PLACES)
 async def test_each_shipped_operation_of_somebody_without_rights(shop: Shop, place: str) -> None:
     eve = await shop.cluster.user("eve", to=shop.places[place])

@@ -207,6 +207,7 @@ async def test_a_timer_outlives_a_restart_of_all_and_fires_alike() -> None:
 # -- what is remembered of them ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_a_connection_that_outlives_its_sessions_remembers_none_of_them_on_any_server() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         stays = await cluster.client("stays")

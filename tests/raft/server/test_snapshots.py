@@ -70,6 +70,7 @@ async def quiet(cluster: Cluster) -> None:
 # -- taken -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 async def test_a_log_that_grows_is_let_go_of_behind_the_older_of_two_snapshots() -> None:
     async with make_cluster(log_size=MEBIBYTE) as cluster:
         client = await cluster.client()
@@ -95,6 +96,7 @@ async def test_many_small_blocks_call_for_a_snapshot_where_each_counts_for_more(
         assert cluster.status(name).snapshot_index > 10
 
 
+@pytest.mark.long
 async def test_members_that_apply_the_same_take_their_snapshots_at_different_times_and_none_too_late() -> None:
     async with make_cluster(5, log_size=MEBIBYTE) as cluster:
         client = await cluster.client()
@@ -305,6 +307,7 @@ def kept(cluster: SimulatedCluster, name: str) -> list[int]:
     return [int(each.split("-")[1]) for each in cluster.nodes[name].disk.list(name) if each.endswith(".snapshot")]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_slow", [True, False], ids=["half written", "written before"])
 @pytest.mark.parametrize("restarts", [False, True], ids=["goes on", "starts again"])
 def test_whatever_came_first_the_newest_snapshot_stays_and_is_what_the_member_sends(
@@ -363,6 +366,7 @@ def test_whatever_came_first_the_newest_snapshot_stays_and_is_what_the_member_se
 # -- sent --------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("round_trip", [0.002, 0.18, 0.3], ids=["near", "far", "very far"])
 @pytest.mark.parametrize("mbit", [2, 20, None], ids=["2 Mbit/s", "20 Mbit/s", "no limit"])
 def test_a_snapshot_arrives_over_any_link_and_heartbeats_pass_beside_it(mbit: int | None, round_trip: float) -> None:
@@ -537,6 +541,7 @@ async def test_a_receiver_that_ends_at_any_piece_receives_it_in_the_end(power: b
         assert cluster.machines[behind].values == cluster.machines[await cluster.elected()].values
 
 
+@pytest.mark.long
 @pytest.mark.slow
 async def test_a_leader_that_is_killed_at_any_piece_leaves_the_rest_to_the_next() -> None:
     chooser = random.Random(5)

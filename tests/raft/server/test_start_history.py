@@ -54,6 +54,7 @@ async def restart(cluster: SimulatedCluster, name: str, times: int = 1) -> None:
         await asyncio.sleep(0.5)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("of_original", "of_copy"), [(0, 1), (0, 5), (3, 9), (3, 2 * OWN_STARTS_MAX), (OWN_STARTS_MAX, OWN_STARTS_MAX + 9)]
 )

@@ -125,6 +125,7 @@ async def checked(cluster: SimulatedCluster, *names: str, seconds: float = 30.0)
 # -- nothing is wrong --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("members", [2, 3, 5])
 def test_members_that_are_alike_know_it_and_an_idle_cluster_asks_no_more(members: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -213,6 +214,7 @@ async def _rolled(box: Box) -> None:
 # -- something is ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("members", [3, 5])
 def test_a_follower_in_the_minority_halts_with_both_hashes_and_puts_its_state_aside(members: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -267,6 +269,7 @@ class Cup(StateMachine, name="test.cup"):
         self.shown["last"] = faces.get(host.name if host is not None else "", 0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("wrong", ["follower", "leader", "all"])
 def test_the_attribute_that_differs_is_named_and_callers_hear_why_all_have_halted(wrong: str) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:

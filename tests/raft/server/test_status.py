@@ -220,6 +220,7 @@ def test_what_does_not_last_is_no_problem() -> None:
     assert leader.told == []
 
 
+@pytest.mark.long
 def test_what_comes_and_goes_all_day_makes_a_few_lines() -> None:
     """A link that fails for three seconds in every six."""
     leader = Watched("no_leader")

@@ -47,6 +47,7 @@ def assert_works(cluster: SimulatedCluster, names: str) -> None:
     assert [each.why_not_ready for each in statuses] == [None] * len(names)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("founders", "joined", "strays"),
     [("abc", "d", "d"), ("abc", "de", "de"), ("ab", "cde", "c"), ("ab", "cde", "cd")],
@@ -102,6 +103,7 @@ def test_a_new_cluster_halts_when_a_quorum_of_the_former_voters_calls_however_ma
     simulate(scenario, members=2, options=UNOBSERVED)
 
 
+@pytest.mark.long
 def test_strays_that_run_one_after_another_do_not_add_up_to_a_quorum() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await grow(cluster, "cde")
@@ -136,6 +138,7 @@ async def fork(cluster: SimulatedCluster, joining: str, *, vote: bool = True) ->
     await asyncio.sleep(1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("vote", [True, False], ids=["voter", "learner"])
 @pytest.mark.parametrize("event", ["nothing", "an election", "a rolling restart"])
 def test_a_member_that_joined_a_copy_of_the_cluster_is_refused(event: str, vote: bool) -> None:

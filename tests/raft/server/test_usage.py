@@ -70,6 +70,7 @@ async def use_up_estimate(client: CopycatClient, maps: Maps) -> None:
         await maps[0].put(0, VALUE)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("members", [1, 3])
 @pytest.mark.parametrize("limits", [ServerLimits(), ServerLimits(max_held_bytes=1)], ids=["held", "no room to hold"])
 def test_clients_that_overwrite_within_the_quota_are_never_refused(members: int, limits: ServerLimits) -> None:
@@ -115,6 +116,7 @@ def test_a_new_leader_neither_admits_nor_reports_before_its_first_count() -> Non
     run(scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_awaited", [True, False])
 def test_a_removal_makes_room_for_the_next_write(is_awaited: bool) -> None:
     async def scenario(cluster: SimulatedCluster, client: CopycatClient, maps: Maps) -> None:
@@ -142,6 +144,7 @@ def test_entries_that_have_expired_give_their_room_back() -> None:
     run(scenario)
 
 
+@pytest.mark.long
 def test_small_writes_do_not_starve_a_large_one_that_fits() -> None:
     async def scenario(cluster: SimulatedCluster, client: CopycatClient, maps: Maps) -> None:
         async def overwrite(writer: CopycatClient) -> None:
@@ -210,6 +213,7 @@ def test_a_read_behind_a_deferred_write_is_answered_when_the_write_is_refused() 
     run(scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_backups_state_checks_and_counts_overlap_and_commands_continue(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster, client: CopycatClient, maps: Maps) -> None:
@@ -363,6 +367,7 @@ def test_the_leader_notices_commands_that_add_several_entries() -> None:
     simulate(scenario, members=1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("limit", [{"entries": 60}, {"size_bytes": 40_000}], ids=["entries", "bytes"])
 @pytest.mark.parametrize("end", ["keys expire", "items expire", "session ends"])
 def test_entries_that_wait_for_their_removal_cause_no_refusal(end: str, limit: dict[str, Any]) -> None:

@@ -29,6 +29,7 @@ def test_the_core_bears_every_mishap_at_every_step(ground: str, workload: str) -
     assert not left
 
 
+@pytest.mark.long
 @pytest.mark.simulation
 @pytest.mark.parametrize(("ground", "workload"), CORE)
 def test_the_core_bears_some_mishaps_of_each_kind(ground: str, workload: str) -> None:
@@ -45,6 +46,7 @@ def test_a_cluster_that_has_grown_bears_every_mishap_at_every_step(kind: str) ->
     assert whole.schedules > 50
 
 
+@pytest.mark.long
 @pytest.mark.simulation
 @pytest.mark.parametrize("workload", members.WORKLOADS)
 def test_members_do_their_work_undisturbed_and_after_a_kill(workload: str) -> None:
@@ -91,6 +93,7 @@ def test_a_mistake_that_needs_two_mishaps_is_found() -> None:
     assert find(by_name("A candidate with a shorter log is elected"), "core", "writes", mishaps=2).mishaps == 2
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "file"),
@@ -118,6 +121,7 @@ def test_a_second_mishap_comes_at_each_step_after_the_first_and_equal_states_are
     assert merged.merged > 0
 
 
+@pytest.mark.long
 def test_whole_members_try_a_second_mishap_once_in_each_situation() -> None:
     kills = first_mishaps("members", "writes", Choice(frozenset({"kill"})))
     first, second = [plan for plan in kills if plan.mishaps[0].member == "c"][:2]
@@ -130,6 +134,7 @@ def test_whole_members_try_a_second_mishap_once_in_each_situation() -> None:
     assert len(merged.branches) + merged.alike == len(whole.branches)
 
 
+@pytest.mark.long
 def test_forks_bear_the_mishaps_that_whole_runs_bear(monkeypatch: pytest.MonkeyPatch) -> None:
     judge = members._judge
 
@@ -198,6 +203,7 @@ def test_what_has_no_part_in_a_problem_is_left_out(monkeypatch: pytest.MonkeyPat
     assert shrunk(plan, "5: a leader lacks 9") == Plan("core", "writes", (guilty,))
 
 
+@pytest.mark.long
 @pytest.mark.simulation
 @pytest.mark.parametrize("file", PLANS, ids=lambda file: file.stem)
 def test_a_plan_that_was_kept_is_survived(file: Path) -> None:

@@ -26,6 +26,7 @@ def test_a_put_goes_through_three_members_and_leaves_a_trace() -> None:
     assert simulate(scenario, seed=7) != simulate(scenario, seed=8)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("power", [False, True], ids=["process killed", "power lost"])
 @pytest.mark.parametrize("seed", range(3))
 def test_what_was_acknowledged_survives_the_death_of_all(seed: int, power: bool) -> None:
@@ -193,6 +194,7 @@ def test_a_cluster_wants_a_virtual_loop_and_a_size_it_can_have() -> None:
         simulate(scenario, 8)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", sorted(FAULTS))
 def test_every_fault_by_itself_is_survived(kind: str) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:

@@ -21,6 +21,7 @@ def sources() -> dict[str, str]:
     return {".".join(path.relative_to(PACKAGE).with_suffix("").parts): path.read_text("utf-8") for path in paths}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("knob", KNOBS.values(), ids=KNOBS)
 def test_a_knob_names_every_module_that_reads_its_constant_at_run_time(knob: Knob) -> None:
     trees = {name: ast.parse(text) for name, text in sources().items() if knob.constant in text}

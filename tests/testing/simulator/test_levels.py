@@ -181,6 +181,7 @@ upgrade 0.5
 """
 
 
+@pytest.mark.long
 def test_faults_go_on_while_members_are_upgraded_and_the_last_one_lets_levels_rise() -> None:
     held = run_script(UPGRADE)
     freed = run_script(f"{UPGRADE}8 upgrade member=b kind=free\n9 kill members=a until 10\n")
@@ -221,10 +222,12 @@ async def busy_upgrade(cluster: SimulatedCluster) -> None:
     await cluster.level()
 
 
+@pytest.mark.long
 def test_a_busy_bank_is_upgraded() -> None:
     upgraded(busy_upgrade, releases=dict.fromkeys(ALL, OLD_BANK), storage={"snapshot_log_size": 4096})
 
 
+@pytest.mark.long
 def test_a_member_that_rises_at_the_beginning_of_the_block_would_be_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     apply, early = LogExecutor.apply, list[LogExecutor]()
 
@@ -244,6 +247,7 @@ def test_a_member_that_rises_at_the_beginning_of_the_block_would_be_noticed(monk
     assert early
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_asked", [True, False])
 def test_a_member_without_a_vote_is_asked_too_or_it_would_halt(is_asked: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:

@@ -25,6 +25,7 @@ def test_a_calm_cluster_reaches_none_that_speaks_of_trouble() -> None:
     assert simulate(scenario, seed=1) <= {"a session ended in order", "a client was suspended"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("kind", "marks"),
     [

@@ -22,6 +22,7 @@ async def is_certain(cluster: SimulatedCluster) -> None:
     await cluster.until(lambda: not cluster.membership.is_changing, 20, "members that are certain")
 
 
+@pytest.mark.long
 def test_a_member_joins_gets_its_vote_and_is_level() -> None:
     async def scenario(cluster: SimulatedCluster) -> list[str]:
         await cluster.elected()
@@ -36,6 +37,7 @@ def test_a_member_joins_gets_its_vote_and_is_level() -> None:
     assert simulate(scenario, seed=1) == ["a", "b", "c", "d"]
 
 
+@pytest.mark.long
 def test_a_member_that_joins_late_goes_on_from_a_snapshot_which_is_the_same_everywhere() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await write(cluster, 200)
@@ -113,6 +115,7 @@ def test_a_removal_that_is_not_certain_ends_nobody() -> None:
     simulate(scenario, 5, seed=5)
 
 
+@pytest.mark.long
 def test_a_member_none_of_whose_snapshots_is_sound_is_given_one_and_does_not_vote_before() -> None:
     async def scenario(cluster: SimulatedCluster) -> set[str]:
         leader = await cluster.elected()

@@ -21,6 +21,7 @@ def narrow(cluster: SimulatedCluster, client: str) -> None:
     )
 
 
+@pytest.mark.long
 @pytest.mark.simulation
 @pytest.mark.parametrize("seed", range(2))
 def test_a_client_keeps_its_lock_and_another_beside_it_is_answered_while_much_is_under_way(seed: int) -> None:

@@ -45,6 +45,7 @@ def test_what_was_drawn_leaves_the_same_trace_when_it_is_done_again(kind: str) -
     assert (again, followed) == (trace, drawn)
 
 
+@pytest.mark.long
 def test_what_is_left_out_does_not_happen() -> None:
     kills = [Action(at=4.0, fault="kill", arguments={"members": ("a",)}, until=60.0)]
     kills.append(Action(at=2.0, fault="kill", arguments={"members": ("b",)}, until=3.0))

@@ -30,6 +30,7 @@ def timers(cluster: SimulatedCluster) -> int:
     return sum(driver is not None and driver.executor.context.timers.next_due() is not None for driver in drivers)
 
 
+@pytest.mark.long
 @pytest.mark.simulation
 @pytest.mark.parametrize(("who_stops", "late"), [(nobody, 1), (the_leader, 5), (all_members, 8)])
 def test_an_entry_goes_on_time_in_a_cluster_that_nobody_writes_to(

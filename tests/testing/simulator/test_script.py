@@ -83,6 +83,7 @@ def test_the_script_of_a_seed_leaves_the_trace_of_that_seed(seed: int) -> None:
     assert (again.invoked, again.ok, again.problems) == (report.invoked, report.ok, report.problems)
 
 
+@pytest.mark.long
 def test_a_fault_that_is_left_out_makes_another_run() -> None:
     script = parse(f"{FORMAT}\nseconds 4\n1 kill members=a,b,c until 2\n3 kill members=b until 3.5")
 

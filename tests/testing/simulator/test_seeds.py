@@ -22,6 +22,7 @@ def report_of(seed: int) -> Report:
     return run_seed(seed, seconds=SECONDS if seed not in MORE_SEEDS else MORE_SECONDS)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
 def test_nothing_acknowledged_is_lost_and_the_cluster_recovers(seed: int) -> None:
     report = report_of(seed)

@@ -89,6 +89,7 @@ class Mirror:
             self._learn(key, found.version)
 
 
+@pytest.mark.long
 @pytest.mark.simulation
 @pytest.mark.parametrize("seed", range(3))
 def test_a_program_that_reads_again_after_a_gap_comes_to_know_all_there_is(

@@ -30,6 +30,7 @@ def term(cluster: SimulatedCluster) -> int:
     return max(map(cluster.term, cluster.nodes))
 
 
+@pytest.mark.long
 @pytest.mark.simulation
 @pytest.mark.parametrize("seconds", [0.6, 2.0])
 @pytest.mark.parametrize("members", [1, 2, 3, 5])
@@ -45,6 +46,7 @@ def test_commands_that_take_longer_than_the_election_timeout_cost_no_election(me
     simulate(scenario, members, seed=members, resources=[Slow])
 
 
+@pytest.mark.long
 @pytest.mark.simulation
 @pytest.mark.parametrize("seconds", [0.6, 2.0])
 @pytest.mark.parametrize("members", [1, 2, 3, 5])

@@ -32,6 +32,7 @@ def test_a_state_machine_that_answers_differently_on_each_member_is_found(monkey
     assert "6: two members applied the same index unlike" in found()
 
 
+@pytest.mark.long
 def test_a_state_machine_that_hides_a_difference_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     numbers = count()
 
@@ -44,6 +45,7 @@ def test_a_state_machine_that_hides_a_difference_is_found(monkeypatch: pytest.Mo
     assert "30: " in found()
 
 
+@pytest.mark.long
 def test_a_query_that_answers_what_the_log_does_not_have_at_its_index_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     look, numbers = workload.LedgerMachine._look, count()
 

@@ -15,6 +15,7 @@ work map
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("hindrance", Hindrance)
 def test_what_lasts_counts_in_the_verdict(hindrance: Hindrance) -> None:
     report = run_script(f"{START}seconds 4\nsnapshot-log-size 4096\n\n2 {hindrance}-for-good members=b")
@@ -24,6 +25,7 @@ def test_what_lasts_counts_in_the_verdict(hindrance: Hindrance) -> None:
     assert report.marks["the others got along without a minority"] == 1
 
 
+@pytest.mark.long
 def test_more_than_a_minority_is_never_hindered() -> None:
     report = run_script(f"{START}seconds 3\n\n1 dead-for-good members=a,b\n2 cut-for-good members=c")
 
@@ -45,6 +47,7 @@ def test_a_directory_of_a_cluster_is_not_renewed() -> None:
     assert report.faults["directory renewed"] == 0
 
 
+@pytest.mark.long
 def test_a_change_that_those_who_are_there_could_not_commit_is_refused_and_costs_nothing() -> None:
     report = run_script(
         f"{START}seconds 10\n\n2 dead-for-good members=c\n3 unwise-change members=c member=b kind=remove until 9"
@@ -55,6 +58,7 @@ def test_a_change_that_those_who_are_there_could_not_commit_is_refused_and_costs
     assert report.marks["a change of members was refused"] == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["paused", "dead"])
 def test_an_heir_that_falls_silent_costs_no_client_its_answer(kind: str) -> None:
     report = run_script(f"{START}seconds 6\n\n2 silent-heir member=b kind={kind} until 4")
@@ -62,6 +66,7 @@ def test_an_heir_that_falls_silent_costs_no_client_its_answer(kind: str) -> None
     assert not report.problems, report
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("settings", "mark"),
     [
