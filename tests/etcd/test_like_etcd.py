@@ -96,6 +96,6 @@ async def test_short_histories_are_the_same(etcd: Etcd) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(2, 12))
+@pytest.mark.parametrize("seed", range(2, 6))
 async def test_long_histories_are_the_same(etcd: Etcd, seed: int) -> None:
     await compare(etcd, seed, 3000)

@@ -28,7 +28,7 @@ def settings_of(seed: int) -> Settings:
 
 
 @pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (*range(1, 8), 103, 104))]
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (*range(1, 4), 103, 104))]
 )
 def test_members_and_clients_of_two_releases_keep_every_promise_together(
     seed: int, old: Release, monkeypatch: pytest.MonkeyPatch

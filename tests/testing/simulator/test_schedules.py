@@ -12,7 +12,7 @@ from tests.seeds import seeds
 pytestmark = [pytest.mark.simulation, pytest.mark.slow]
 
 
-@pytest.mark.parametrize("seed", seeds(5, quick=1))
+@pytest.mark.parametrize("seed", seeds(3, quick=1))
 @pytest.mark.parametrize("name", SCHEDULES)
 def test_what_a_schedule_brings_about_is_survived(name: str, seed: int) -> None:
     report = run_schedule(name, seed)

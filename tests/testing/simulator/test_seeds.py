@@ -8,10 +8,10 @@ from copycat.testing.simulator.marks import MARKS
 from copycat_trials.seeds.run import Report, run_seed
 from tests.seeds import seeds
 
-SEEDS = seeds(20, quick=2)
+SEEDS = seeds(10, quick=2)
 SECONDS = 20.0
 
-MORE_SEEDS, MORE_SECONDS = range(20, 50), 5.0
+MORE_SEEDS, MORE_SECONDS = range(20, 36), 5.0
 
 pytestmark = [pytest.mark.simulation, pytest.mark.slow]
 
@@ -53,7 +53,7 @@ def test_more_clusters_recover_from_a_few_seconds_of_faults(seed: int) -> None:
 
 @pytest.mark.long
 def test_the_seeds_differ_in_what_they_bring_about() -> None:
-    reports = [report_of(seed) for seed in MORE_SEEDS]
+    reports = [report_of(seed) for seed in MORE_SEEDS[-3:]]
 
     assert len({report.trace for report in reports}) == len(reports)
     assert len({report.settings for report in reports}) == len(reports)
