@@ -7,7 +7,7 @@ VENV    := .venv
 BIN     := $(VENV)/bin
 STAMP   := $(VENV)/.set-up
 INSTALL := $(BIN)/python -m pip install --disable-pip-version-check --no-compile
-PYTEST  := $(BIN)/python -m pytest -q --numprocesses $(WORKERS) --dist loadfile
+PYTEST  := $(BIN)/python -m pytest -q --numprocesses $(WORKERS)
 PATHS   := $(wildcard src tests examples benchmarks tools) hatch_build.py
 
 # The tests start about a thousand processes, which should not each compile their modules.
@@ -23,7 +23,7 @@ run: $(STAMP)  ## Start three servers, kill them, and count what was lost
 	@$(BIN)/copycat demo
 
 test: $(STAMP)  ## Run the quick tests
-	@$(PYTEST) -m 'not long' $(ARGS)
+	@$(PYTEST) --dist loadfile --no-loadscope-reorder -m 'not long' $(ARGS)
 
 check: lint types contracts  ## Run the linter, the type checker and the import contracts
 
@@ -38,7 +38,7 @@ docs: $(VENV)/.docs  ## Build the manual in dist/manual/site
 ### Before a merge
 
 test-long: $(STAMP)  ## Run the remaining tests: many seeds, real servers, old releases
-	@$(PYTEST) -m long $(ARGS)
+	@$(PYTEST) --dist worksteal -m long $(ARGS)
 
 versions: $(STAMP)  ## Run the tests on each Python, with the oldest and newest dependencies
 	@$(BIN)/python -m tools.versions $(ARGS)
