@@ -123,8 +123,8 @@ def plain_value(value: Any, keep: Callable[[type], bool] | None = None) -> Any:
 
     Args:
         value: The value, which is not changed.
-        keep: Tells whether to leave the instances of a class and its subclasses as they are, with all that they
-            contain. Use it for the types that an application has registered. `serializer.is_registered` alone also
+        keep: Tells whether to leave the instances of a class and its subclasses as they are, with their
+            contents. Use it for the types that an application has registered. `serializer.is_registered` alone also
             keeps `OrderedDict` and `bytearray`, which every serializer knows.
 
     Raises:
