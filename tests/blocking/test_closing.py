@@ -4,7 +4,6 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 from threading import Event, Thread
-from threading import enumerate as enumerate_threads
 from typing import Any
 
 import pytest
@@ -13,6 +12,7 @@ from copycat import blocking
 from copycat.blocking import DistributedLeaderElection, DistributedLock
 from copycat.errors import ClosedError, LostError
 from tests.blocking.interrupts import interrupted_at
+from tests.threads import NewThreads
 
 LAST_SECONDS = 0.05  # what a thread that works takes to come to an end
 PATIENCE_SECONDS = 150
@@ -115,9 +115,10 @@ def test_no_other_process_is_let_in_before_the_thread_that_worked_has_left(
 def test_a_signal_handler_may_close_what_its_thread_closes_at_any_line() -> None:
     line, is_interrupted = 0, True
     while is_interrupted:
+        threads = NewThreads()
         cc = blocking.open()
         is_interrupted = interrupted_at(line, cc.close, cc.close)
-        assert "copycat-blocking" not in [thread.name for thread in enumerate_threads()]
+        assert "copycat-blocking" not in threads.names()
         line += 1
 
     assert line > 30

@@ -29,26 +29,26 @@ def app(place: Location) -> Iterator[Any]:
     app.conf.update(broker_connection_retry_on_startup=True, worker_hijack_root_logger=False)
     app.conf.result_chord_retry_interval = 0.05
 
-    @app.task(name="add")
+    @app.task(name="add", shared=False)
     def add(one: int, other: int) -> int:
         return one + other
 
-    @app.task(name="total")
+    @app.task(name="total", shared=False)
     def total(numbers: list[int]) -> int:
         return sum(numbers)
 
-    @app.task(name="fail")
+    @app.task(name="fail", shared=False)
     def fail() -> None:
         raise ValueError("no")
 
-    @app.task(name="again", bind=True)
+    @app.task(name="again", shared=False, bind=True)
     def again(self: Any) -> int:
         if not self.request.retries:
             raise self.retry(countdown=0.01)
         retries: int = self.request.retries
         return retries
 
-    @app.task(name="too_much", bind=True, acks_late=True, runs=[])
+    @app.task(name="too_much", shared=False, bind=True, acks_late=True, runs=[])
     def too_much(self: Any, how: str) -> str:
         self.runs.append(self.request.id)
         if how == "raised":

@@ -44,8 +44,9 @@ def test_what_is_in_memory_stays_as_it_is() -> None:
         memory.write(bytes(range(256)) * (len(memory) // 256))
         with REGIONS.open() as lines:
             pieces = list(full_pieces(lines))
-        answers = {ask(start, size) for start, size in pieces}
-        assert len(answers) == 1  # the system can be asked, or it cannot
+        assert pieces
+        for start, size in pieces:
+            ask(start, size)  # the answer depends on the system, and on what earlier tests have mapped
         assert memory[:] == bytes(range(256)) * (len(memory) // 256)
 
 

@@ -100,13 +100,16 @@ async def test_many_small_blocks_call_for_a_snapshot_where_each_counts_for_more(
 async def test_members_that_apply_the_same_take_their_snapshots_at_different_times_and_none_too_late() -> None:
     async with make_cluster(5, log_size=MEBIBYTE) as cluster:
         client = await cluster.client()
-        for _ in range(65):  # a little more than the log may grow
+        # The log may grow by 64 puts, and a member may be a quarter early. Indices also count entries of the leader.
+        for _ in range(40):
             await put(client, "k", LARGE)
+        assert not any(cluster.status(name).snapshot_index for name in cluster.servers)
+        for _ in range(25):
+            await put(client, "k", LARGE)
+        await wait_until(lambda: all(cluster.status(name).snapshot_index for name in cluster.servers))
         await quiet(cluster)
         places = [cluster.status(name).snapshot_index for name in cluster.servers]
-        last = max(cluster.status(name).applied_index for name in cluster.servers)
         assert len(set(places)) > 1
-        assert all(last * 3 // 4 - 5 <= place <= last for place in places)
 
 
 async def test_a_member_goes_on_from_its_snapshot_with_its_state_its_sessions_and_its_timers() -> None:
