@@ -19,13 +19,13 @@ Stored = int | bytes
 Entries = DistributedCache[str, Stored]
 
 NEWER_KEYS_MAX: Final = 1000
-"""The written keys that a live copy tracks one by one. Beyond that, it answers no read until it has caught up."""
+"""The maximum number of written keys that a live copy tracks. With more, it answers no read until it has caught up."""
 EVERYTHING: Final = ""
 """Stands for all keys, after `clear`. No key of Django is empty."""
 
 
 class LiveCopy:
-    """A copy of a cache in this process, for reads that ask no server. It has the calls of the handle on that cache.
+    """A local copy of a cache, which answers reads without a server. Its methods match those of the cache's handle.
 
     It is some milliseconds behind. So what this process has written is read from the servers until the copy has it: a
     view finds what it has just stored. So is everything until there is a copy: a large one takes seconds, and the first

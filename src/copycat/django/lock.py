@@ -217,7 +217,7 @@ class _Acquisition:
         return self._loop.wait(self._insert, locks)
 
     def abandon(self) -> None:
-        """Release the lock if the last attempt has taken it, or still does. This does not wait."""
+        """Release the lock in the background if the last attempt has acquired it, or acquires it later."""
         self._loop.tell(self._undo)
 
     def _insert(self, locks: Locks) -> Future[bool]:

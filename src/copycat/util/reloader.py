@@ -14,7 +14,7 @@ RELOADERS: Final = {"werkzeug._reloader": "WERKZEUG_RUN_MAIN", "django.utils.aut
 
 
 def may_have_reloader() -> bool:
-    """Whether this process has loaded a framework that has such a server."""
+    """Whether this process has loaded Werkzeug or Django, whose development servers have a reloader."""
     return any(module.partition(".")[0] in sys.modules for module in RELOADERS)
 
 
