@@ -272,6 +272,8 @@ def test_the_page_shows_the_runbook_of_every_problem(site: Site, browser: Browse
 
 def test_a_link_to_a_runbook_leads_to_it_also_in_another_tab(site: Site, browser: Browser) -> None:
     browser.open(site.url)
+    # Until this problem has lasted long enough to be reported, the first link is that of the missing member.
+    browser.wait_for("document.querySelector('#state strong')?.innerText.includes('one more loss stops them')")
     browser.open(browser.wait_for("document.querySelector('#state a')?.href"))
 
     assert browser.wait_for("document.querySelector('dialog[open]')?.innerText").startswith("No spare")
