@@ -13,7 +13,8 @@ from copycat.testing.processes import LocalCluster
 
 AWAKE_US = 500
 KINDS = ("put", "get")
-ONE, THREE = "one server", "three servers"
+ONE = "one server"
+THREE = "three servers"
 FAR = f"put, {THREE}, through a follower"
 CEILING = f"ceiling: put, {THREE}"
 

@@ -104,7 +104,8 @@ async def run(benchmark: Benchmark, options: Options, tell: Callable[[str], None
 
     Raises BenchmarkError when no case is left, and what preparing raises.
     """
-    began, load = time.time(), os.getloadavg()[0]
+    began = time.time()
+    load = os.getloadavg()[0]
     async with benchmark.prepare(options) as plan:
         cases = [case for case in plan.cases if options.only in case.name]
         if not cases:

@@ -26,7 +26,9 @@ from copycat.cli.measuring import Figures
 
 MEDIAN_US = Column("median_us", "median µs")
 EACH_US = Column("each_us", "µs for each")
-GET, PUT, ADD = "get", "put", "add"
+GET = "get"
+PUT = "put"
+ADD = "add"
 NAMES = {GET: GET, PUT: PUT, ADD: ADD, READ: "cache.get of Django", WRITE: "cache.set of Django", HIT: "a rate limit"}
 SHORT = "a short program"
 PROGRAMS = {
@@ -105,7 +107,8 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
     if missing := [name for name in ("django", "limits") if find_spec(name) is None]:
         yield Plan([], notes=[f"{', '.join(missing)} is not installed: pip install -e '.[examples]'."])
         return
-    stack, notes = ExitStack(), [f"The short program of {REDIS} only imports its client."]
+    stack = ExitStack()
+    notes = [f"The short program of {REDIS} only imports its client."]
     # The keeper outlives its last user, and may write a file while the folder is removed.
     with TemporaryDirectory(prefix="calls-", dir=options.directory, ignore_cleanup_errors=True) as folder:
         try:

@@ -96,7 +96,9 @@ class Frames(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """Cut what came into frames."""
         data = self._rest + data if self._rest else data
-        at, size, frames = 0, len(data), []
+        at = 0
+        size = len(data)
+        frames = []
         while size - at >= LENGTH.size:
             (length,) = LENGTH.unpack_from(data, at)
             if size - at - LENGTH.size < length:
@@ -163,10 +165,12 @@ class Follower(Frames):
         self._store = store
 
     def _append(self, frames: list[bytes]) -> None:
-        store, batches = self._store, []
+        store = self._store
+        batches = []
         for frame in frames:
             _, commit, count = BATCH.unpack_from(frame)
-            records, at = frame[BATCH.size :], 0
+            records = frame[BATCH.size :]
+            at = 0
             batches.append(records)
             for _ in range(count):
                 length, checksum = RECORD.unpack_from(records, at)
@@ -219,7 +223,8 @@ class Leader:
     def _turn(self) -> None:
         """Store and send all that came since the last batch."""
         taken, self._waiting = self._waiting, []
-        first, now = len(self._store.entries) + 1, int(time.time() * 1000)
+        first = len(self._store.entries) + 1
+        now = int(time.time() * 1000)
         parts: list[bytes] = []
         for index, (caller, put) in enumerate(taken, first):
             entry = Entry(index, TERM, now, put.session, put.sequence, put.operation, put.key, put.value)
@@ -251,7 +256,8 @@ class Leader:
 
     def _commit(self) -> None:
         """Apply and answer what a majority has on disk."""
-        majority, callers = sorted(self._stored)[SERVERS // 2], []
+        majority = sorted(self._stored)[SERVERS // 2]
+        callers = []
         while self._store.applied < majority:
             caller = self._callers[self._store.applied]
             entry = self._store.apply()
@@ -263,7 +269,8 @@ class Leader:
 
 async def serve(number: int, options: Namespace) -> None:
     """Be this server until the process that started it ends."""
-    store, loop = Store(Path(options.dir) / f"log-{number}"), asyncio.get_running_loop()
+    store = Store(Path(options.dir) / f"log-{number}")
+    loop = asyncio.get_running_loop()
     if number:
         await loop.create_server(partial(Follower, store), LOOPBACK, options.ports[number])
     else:

@@ -89,9 +89,12 @@ def usage(process_ids: Mapping[str, int]) -> Usage:
 async def metered(servers: Servers, work: Awaitable[list[float]]) -> Figures:
     """Do `work` in this process; it returns how long each of its operations took, in seconds."""
     leader = await servers.leader()
-    before, cpu, began = usage(servers.process_ids), time.process_time(), time.perf_counter()
+    before = usage(servers.process_ids)
+    cpu = time.process_time()
+    began = time.perf_counter()
     latencies = await work
-    seconds, cpu = time.perf_counter() - began, time.process_time() - cpu
+    seconds = time.perf_counter() - began
+    cpu = time.process_time() - cpu
     found = {"seconds": seconds, "cpu_seconds": cpu, **summary(latencies)}
     return {**together([found]), **costs(used_since(before, servers.process_ids), leader, len(latencies))}
 

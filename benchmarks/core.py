@@ -58,7 +58,8 @@ class LeaderAlone:
         return self._raft.step(self._now, events)
 
     def _settle(self, effects: Sequence[Effect]) -> None:
-        last, term = self._raft.log.last_index, self._raft.term
+        last = self._raft.log.last_index
+        term = self._raft.term
         rounds = {effect.member: effect.round for effect in effects if isinstance(effect, Replicate)}
         self._step(Flushed(last, term))
         answers = [Received(member, answer(term, number, last)) for member, number in rounds.items()]

@@ -23,17 +23,17 @@ from benchmarks.figures import PER_SECOND, Ratio
 from copycat.cli.measuring import Figures
 from copycat.testing.processes import free_ports
 
-COPYCAT, UNFLUSHED, REDIS = "Copycat", "Copycat in memory", "Redis"
+COPYCAT = "Copycat"
+UNFLUSHED = "Copycat in memory"
+REDIS = "Redis"
 MEMORY = Path("/dev/shm")  # of Linux
 TASKS = 2000
 WORKERS = 2  # with two processes each
-TASK, READ, READ_COPY, WRITE, HIT = (
-    "tasks of Celery",
-    "reads of Django's cache",
-    "reads of Django's cache from a live copy",
-    "writes of Django's cache",
-    "hits of a rate limit",
-)
+TASK = "tasks of Celery"
+READ = "reads of Django's cache"
+READ_COPY = "reads of Django's cache from a live copy"
+WRITE = "writes of Django's cache"
+HIT = "hits of a rate limit"
 PROGRAM = """
 import os
 import copycat.celery
@@ -109,7 +109,8 @@ def celery_workers(place: str, directory: Path) -> Iterator[Callable[[], float]]
 
 def repeated(call: Callable[[], object], seconds: float) -> Figures:
     """How often a thread does this in a second."""
-    until, count = (began := time.perf_counter()) + seconds, 0
+    until = (began := time.perf_counter()) + seconds
+    count = 0
     while time.perf_counter() < until:
         call()
         count += 1

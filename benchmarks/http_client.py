@@ -20,7 +20,8 @@ from copycat.cli.measuring import Figures, Load, bear
 from copycat.util.loop_thread import new_event_loop
 
 LOOPBACK = "127.0.0.1"
-HEADERS_END, CHUNKS_END = b"\r\n\r\n", b"\r\n0\r\n\r\n"
+HEADERS_END = b"\r\n\r\n"
+CHUNKS_END = b"\r\n0\r\n\r\n"
 
 
 class HttpLink(asyncio.Protocol):
@@ -68,7 +69,9 @@ class GrpcLink(asyncio.Protocol):
     """A connection with any number of calls at a time. It reads no more of HTTP/2 than where each answer ends, and so
     costs the machine little."""
 
-    DATA, HEADERS, SETTINGS = 0, 1, 4
+    DATA = 0
+    HEADERS = 1
+    SETTINGS = 4
     HELLO = (
         b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
         b"\0\0\6\4\0\0\0\0\0\0\4\x7f\xff\xff\xff"  # any answer may be as long as it likes,
@@ -88,7 +91,8 @@ class GrpcLink(asyncio.Protocol):
 
     def ask(self, request: tuple[bytes, bytes]) -> "Future[bytes]":
         """Send a request, as `grpc_request` makes it."""
-        id_, self._next = self._next.to_bytes(4, "big"), self._next + 2
+        id_ = self._next.to_bytes(4, "big")
+        self._next = self._next + 2
         head, body = request
         answer = self._answers[self._next - 2] = asyncio.get_running_loop().create_future()
         self._transport.write(
@@ -97,9 +101,12 @@ class GrpcLink(asyncio.Protocol):
         return answer
 
     def data_received(self, data: bytes) -> None:
-        data, at = self._received + data, 0
+        data = self._received + data
+        at = 0
         while len(data) >= at + 9 and len(data) >= (end := at + 9 + int.from_bytes(data[at : at + 3], "big")):
-            kind, flags, id_ = data[at + 3], data[at + 4], int.from_bytes(data[at + 5 : at + 9], "big")
+            kind = data[at + 3]
+            flags = data[at + 4]
+            id_ = int.from_bytes(data[at + 5 : at + 9], "big")
             at = end
             if kind == self.SETTINGS and not flags:
                 self._transport.write(b"\0\0\0\4\1\0\0\0\0")
@@ -136,7 +143,8 @@ class WatchLink(GrpcLink):
         head, body = grpc_request("Watch", create, service=b"Watch")
         self._expect()
         for _ in range(self._watches):
-            id_, self._next = self._next.to_bytes(4, "big"), self._next + 2
+            id_ = self._next.to_bytes(4, "big")
+            self._next = self._next + 2
             frames = (
                 len(head).to_bytes(3, "big") + b"\1\4" + id_ + head,
                 len(body).to_bytes(3, "big") + b"\0\0" + id_ + body,
@@ -204,7 +212,8 @@ async def main(job: BenchJob, watches: int, form: str) -> Figures:
     for number, each in enumerate(watching):
         await each.ask(request("watch", create_request={"key": b64encode(b"watched/%d" % number).decode()}))
 
-    value, chance = b"v" * job.value_bytes, random.Random(job.client)
+    value = b"v" * job.value_bytes
+    chance = random.Random(job.client)
     puts = [request("kv/put", key=b"key/%d" % number, value=value) for number in range(job.keys)]
     asked: list[Any]
     stale = job.consistency == "SERIALIZABLE"

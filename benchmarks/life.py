@@ -84,7 +84,8 @@ class Life:
         leader = await self._servers.leader()
         self._away = next(name for name in self._servers.cluster.members if name != leader)
         self._servers.cluster.kill([self._away])
-        rates, count = [], 0
+        rates = []
+        count = 0
         while count < self._options.pick(BEHIND, 1):
             rates.append(await self._load())
             count += round(rates[-1]["per_second"] * self._options.seconds)
@@ -103,7 +104,8 @@ class Life:
 
     async def _load(self, *, fill: bool = False, begin: Callable[[], object] = nothing) -> Figures:
         (leader,) = await self._servers.addresses("leader")
-        keys, in_flight = self._options.pick(KEYS, 50), self._options.pick(IN_FLIGHT, 8)
+        keys = self._options.pick(KEYS, 50)
+        in_flight = self._options.pick(IN_FLIGHT, 8)
         wanted = job(self._options, leader, in_flight=in_flight, keys=keys, fill=fill)
         return await self._servers.load(wanted, begin=begin)
 

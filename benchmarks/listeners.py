@@ -45,7 +45,8 @@ async def main(addresses: list[str], count: int) -> Figures:
         await asyncio.gather(*(listener.is_over.wait() for listener in listeners))
         cpu = time.process_time() - cpu
     heard = [latency for listener in listeners for latency in listener.latencies]
-    began, ended = min(each.first for each in listeners), max(each.last for each in listeners)
+    began = min(each.first for each in listeners)
+    ended = max(each.last for each in listeners)
     return {"seconds": ended - began, "cpu_seconds": cpu, **summary(heard)}
 
 

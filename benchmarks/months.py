@@ -33,7 +33,10 @@ from copycat.coordination import DistributedLock, DistributedQueue
 from copycat.errors import CopycatError
 from copycat.testing.processes import LocalCluster
 
-ORDERS, BACKUPS, RESTARTS, SECONDS = 300_000, 500, 100, 2 * 60 * 60
+ORDERS = 300_000
+BACKUPS = 500
+RESTARTS = 100
+SECONDS = 2 * 60 * 60
 AT_ONCE = 25  # orders, of one client
 LOG_SIZE = "512KiB"  # between two snapshots: with those for backups there are about 1,000
 RECEIPT_SECONDS = 20
@@ -47,7 +50,9 @@ PANELS = {
     "a put, ms": ("median of a put",),
     "a restart, s": ("restart",),
 }
-PANEL_HEIGHT, PANEL_STEP, LEGEND = 90, 130, 170
+PANEL_HEIGHT = 90
+PANEL_STEP = 130
+LEGEND = 170
 
 Curves = Mapping[str, Sequence[tuple[int, float]]]
 """By name: after how many orders it was how much."""
@@ -83,7 +88,8 @@ class Shop:
 
     async def _sell(self) -> None:
         """Orders at a steady pace; every other time those of a new client. In between, time a put."""
-        began, puts = time.monotonic(), list[float]()
+        began = time.monotonic()
+        puts = list[float]()
         probe = await self._client.create("probe", DistributedMap[int, int])
         for first in range(0, self._orders, AT_ONCE):
             await asyncio.sleep(began + first * SECONDS / ORDERS - time.monotonic())
@@ -107,7 +113,8 @@ class Shop:
 
     async def _operate(self) -> None:
         """Backups, and restarts in between."""
-        names, every = list(self._cluster.members), ORDERS // BACKUPS
+        names = list(self._cluster.members)
+        every = ORDERS // BACKUPS
         for due in range(every // 2, self._orders, every):
             async with self._progress:
                 await self._progress.wait_for(lambda due=due: self.counts["orders"] >= due)  # type: ignore[misc]  # bound now
@@ -126,7 +133,8 @@ class Shop:
 
     async def _restart(self, name: str) -> None:
         """As an operator does it: a leader hands over first."""
-        cluster, process_id = self._cluster, self._cluster.process_id(name)
+        cluster = self._cluster
+        process_id = self._cluster.process_id(name)
         index = max(answer.get("commit_index", 0) for answer in (await cluster.answers()).values())
         os.kill(process_id, signal.SIGTERM)
         await asyncio.to_thread(os.waitid, os.P_PID, process_id, os.WEXITED | os.WNOWAIT)
@@ -139,7 +147,8 @@ class Shop:
 
     def _sample(self) -> None:
         """Of the members the median: one may just be starting."""
-        cluster, own = self._cluster, os.getpid()
+        cluster = self._cluster
+        own = os.getpid()
         process_ids = [cluster.process_id(name) for name in cluster.members]
         self._note(
             "memory of a member", statistics.median(resident_bytes(each) or 0 for each in process_ids) / MEBIBYTE
@@ -195,10 +204,12 @@ def early_and_late(curve: Sequence[tuple[int, float]], orders: int) -> tuple[flo
 
 def draw(title: str, curves: Curves, orders: int) -> str:
     """A panel for each of PANELS, one below the other, over the orders."""
-    parts, right = [], WIDTH - LEGEND
+    parts = []
+    right = WIDTH - LEGEND
     for place, (head, names) in enumerate(PANELS.items()):
         top = TOP + 20 + place * PANEL_STEP
-        bottom, most = top + PANEL_HEIGHT, max((value for name in names for _, value in curves[name]), default=0) or 1
+        bottom = top + PANEL_HEIGHT
+        most = max((value for name in names for _, value in curves[name]), default=0) or 1
         parts += [
             _text(PLOT_LEFT, top - 6, head),
             f'<path d="M{PLOT_LEFT},{top}V{bottom}H{right}" fill="none" stroke="#888"/>',

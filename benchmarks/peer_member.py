@@ -18,7 +18,8 @@ from copycat.cli.measuring import Figures, Load, bear
 from copycat.util.loop_thread import new_event_loop
 
 WORK = "work"
-LEADER, FOLLOWER = "leader", "follower"
+LEADER = "leader"
+FOLLOWER = "follower"
 POLL_S = 0.05
 
 
@@ -66,7 +67,8 @@ async def main(own: str, others: list[str], journal: str, job: BenchJob) -> Figu
     if heard.strip() != WORK:
         return None
     keys = [f"{job.client}-{number}" for number in range(job.keys)]
-    chance, value = random.Random(job.client), random.Random(job.client).randbytes(job.value_bytes)
+    chance = random.Random(job.client)
+    value = random.Random(job.client).randbytes(job.value_bytes)
     put = partial(_put_any, members, keys, value, chance)
     return await bear(Load([put], job.in_flight), job.seconds)
 

@@ -83,7 +83,8 @@ def start(command: list[str], directory: Path, number: int) -> "subprocess.Popen
 def etcd(directory: Path) -> tuple[list[str], list[list[str]]]:
     """Addresses for clients, and commands that start the members. It flushes every write by default."""
     ports = free_ports(2 * MEMBERS)
-    clients, others = ports[:MEMBERS], ports[MEMBERS:]
+    clients = ports[:MEMBERS]
+    others = ports[MEMBERS:]
     cluster = ",".join(f"m{number}=http://{LOOPBACK}:{port}" for number, port in enumerate(others))
     commands = []
     for number, (client, other) in enumerate(zip(clients, others, strict=True)):

@@ -9,8 +9,10 @@ from copycat.cli.text import figure
 WIDTH = 760
 BAR, STEP = 14, 20  # height of a bar, and from one to the next
 LABEL, VALUE = 300, 90  # room for names on the left, for numbers on the right
-TOP, BOTTOM = 34, 12
-PLOT_HEIGHT, PLOT_LEFT = 260, 80
+TOP = 34
+BOTTOM = 12
+PLOT_HEIGHT = 260
+PLOT_LEFT = 80
 COLOURS = ("#3465a4", "#c4501b", "#4e9a06", "#75507b", "#8f6f00", "#555753")
 
 
@@ -35,7 +37,8 @@ def lines(title: str, series: Mapping[str, Sequence[tuple[float, float]]], digit
     points = [point for line in series.values() for point in line]
     most = max((y for _, y in points), default=0.0)
     first, last = _decades([x for x, _ in points])
-    right, bottom = WIDTH - VALUE, TOP + PLOT_HEIGHT
+    right = WIDTH - VALUE
+    bottom = TOP + PLOT_HEIGHT
 
     def place(x: float, y: float) -> str:
         across = (math.log10(x) - first) / (last - first)

@@ -12,7 +12,9 @@ from benchmarks.figures import LOAD_COLUMNS, PER_SECOND, Ratio
 from copycat.cli.measuring import Figures
 from copycat.client import CopycatClient
 
-ALONE, LIMITED, FREE = "alone", "beside a team at its limit", "beside a team without one"
+ALONE = "alone"
+LIMITED = "beside a team at its limit"
+FREE = "beside a team without one"
 PATHS = {LIMITED: "limited", FREE: "free"}
 COMMANDS_MAX = 100  # a second, of the first
 IN_FLIGHT = 64

@@ -10,18 +10,26 @@ from benchmarks.yardstick import ceiling
 from copycat.cli.bench_client import BenchJob
 from copycat.cli.measuring import Figures, together
 
-MANY, SOME, CROWD = 1024, 64, 256
+MANY = 1024
+SOME = 64
+CROWD = 256
 LIVE_KEYS = 600_000
 
-ONE, FAR = "put, leader, 1", "put, follower, 1"
-SOME_PUTS, MANY_PUTS = f"put, leader, {SOME}", f"put, leader, {MANY:,}"
+ONE = "put, leader, 1"
+FAR = "put, follower, 1"
+SOME_PUTS = f"put, leader, {SOME}"
+MANY_PUTS = f"put, leader, {MANY:,}"
 SESSIONS = f"put, leader, {CROWD} sessions × 1"
 APART = f"{SESSIONS}, a connection each"
-GETS, TWO_GETS = f"get, linearizable, {MANY:,}", f"get, linearizable, 2 × {MANY:,}"
+GETS = f"get, linearizable, {MANY:,}"
+TWO_GETS = f"get, linearizable, 2 × {MANY:,}"
 STALE_GETS = f"get, serializable, both followers, 2 × {MANY:,}"
 DROWNED = f"put, leader, {SOME}, a follower drowned in gets"
-FULL, EMPTY = f"put, {LIVE_KEYS:,} live keys, {MANY:,}", f"put, no live keys, {MANY:,}"
-CEILING_ONE, CEILING_SOME, CEILING_MANY = "ceiling, 1", f"ceiling, {SOME}", f"ceiling, {MANY:,}"
+FULL = f"put, {LIVE_KEYS:,} live keys, {MANY:,}"
+EMPTY = f"put, no live keys, {MANY:,}"
+CEILING_ONE = "ceiling, 1"
+CEILING_SOME = f"ceiling, {SOME}"
+CEILING_MANY = f"ceiling, {MANY:,}"
 
 RATIOS = (
     Ratio(name=f"puts per second, {MANY:,} in flight / ceiling", key="per_second", case=MANY_PUTS, to=CEILING_MANY),

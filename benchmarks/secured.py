@@ -15,7 +15,8 @@ from copycat.raft.inquiry import Answers, ask_all
 from copycat.testing.processes import LocalCluster
 
 MANY = 1024
-PLAIN, SECURED = "plain", "TLS"
+PLAIN = "plain"
+SECURED = "TLS"
 
 
 class SecuredCluster(LocalCluster):

@@ -97,9 +97,12 @@ async def measure(crowd: Crowd, count: int, seconds: float) -> Figures:
     leader = await servers.leader()
     clients = {str(process.pid): process.pid for process in crowd.processes}
     written = log_bytes(servers.data[0])
-    before, clients_before, began = usage(servers.process_ids), usage(clients), time.perf_counter()
+    before = usage(servers.process_ids)
+    clients_before = usage(clients)
+    began = time.perf_counter()
     await asyncio.sleep(seconds)
-    used, clients_used = used_since(before, servers.process_ids), used_since(clients_before, clients)
+    used = used_since(before, servers.process_ids)
+    clients_used = used_since(clients_before, clients)
     took = time.perf_counter() - began
     status = await ask(servers.cluster.members[leader], 5.0)
     if status.get("sessions", 0) < count:

@@ -29,7 +29,9 @@ CPU = Column("cpu_ms", "ms of CPU, with its end", 1)
 MODULES = Column("modules", "modules")
 MEMORY = Column("mib", "MiB", 1)
 REPEATS = 10
-KEYS, VALUE, AT_ONCE = 1_000_000, bytes(100), 2000
+KEYS = 1_000_000
+VALUE = bytes(100)
+AT_ONCE = 2000
 
 MEASURED = """
 import json, sys, time

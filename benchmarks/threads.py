@@ -13,8 +13,12 @@ from copycat import blocking
 from copycat.cli.measuring import Figures, summary
 from copycat.collections import DistributedMap
 
-AWAITED, WAITED, TOGETHER, STARTED = "awaited", "waited for", "waited for, in 8 threads", "started, 100 at a time"
-THREADS, IN_FLIGHT = 8, 100
+AWAITED = "awaited"
+WAITED = "waited for"
+TOGETHER = "waited for, in 8 threads"
+STARTED = "started, 100 at a time"
+THREADS = 8
+IN_FLIGHT = 100
 CPU = Column("cpu_us", "CPU µs", 1)
 
 
@@ -46,7 +50,8 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
 async def await_puts(values: DistributedMap[str, int], seconds: float) -> Figures:
     """One after the other."""
     latencies = []
-    began, cpu = time.perf_counter(), time.process_time()
+    began = time.perf_counter()
+    cpu = time.process_time()
     while (now := time.perf_counter()) < began + seconds:
         await values.put("key", 1)
         latencies.append(time.perf_counter() - now)

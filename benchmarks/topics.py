@@ -45,7 +45,8 @@ def case(options: Options, servers: Servers, listeners: int, in_flight: int) -> 
 
 async def publish_evenly(publish: Start, seconds: float) -> int:
     """Publish RATE messages a second, whether or not earlier ones have arrived; returns how many."""
-    began, under_way = time.perf_counter(), list[Future[Any]]()
+    began = time.perf_counter()
+    under_way = list[Future[Any]]()
     while (passed := time.perf_counter() - began) < seconds:
         under_way += [publish() for _ in range(len(under_way), int(passed * RATE))]
         await asyncio.sleep(TICK_S)

@@ -25,7 +25,8 @@ from typing import Any, NamedTuple
 
 from copycat.testing.processes import free_ports
 
-COPYCAT, REDIS = "Copycat", "Redis"
+COPYCAT = "Copycat"
+REDIS = "Redis"
 TROUBLE_SECONDS = 5.0
 CALM_SECONDS = 3.0
 PAUSE_SECONDS = 0.02
@@ -126,7 +127,8 @@ def succeeds(call: Callable[[], object]) -> bool:
 def repeat(call: Callable[[], object], is_over: Event) -> list[Call]:
     made = []
     while not is_over.wait(PAUSE_SECONDS):
-        began, is_well = time.monotonic(), succeeds(call)
+        began = time.monotonic()
+        is_well = succeeds(call)
         made.append(Call(began, time.monotonic(), is_well))
     return made
 

@@ -117,8 +117,11 @@ def trials(pythons: dict[str, Path], versions: Sequence[str], *, is_quick: bool)
 
 def prepare(trial: Trial) -> Path:
     """Make its environment, unless that is there; returns its Python. Raises CalledProcessError."""
-    home, wanted = HOME / str(trial), requirements(trial)
-    python, stamp, made_of = home / "bin" / "python", home / ".set-up", repr((trial, wanted, date.today()))
+    home = HOME / str(trial)
+    wanted = requirements(trial)
+    python = home / "bin" / "python"
+    stamp = home / ".set-up"
+    made_of = repr((trial, wanted, date.today()))
     if not stamp.exists() or stamp.read_text() != made_of:
         run = partial(subprocess.run, check=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
         run([trial.python, "-m", "venv", "--clear", "--without-pip", home])

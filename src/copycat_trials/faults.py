@@ -96,7 +96,8 @@ def _draw_bridge(chance: Chance[Ground]) -> Arguments | None:
 
 def _draw_sides_of_a_leader(chance: Chance[Ground]) -> dict[str, tuple[str, ...]] | None:
     """A member, the leader rather than another, with some clients, or all of them; and all the others."""
-    names, clients = chance.ground.there(), chance.ground.living_clients()
+    names = chance.ground.there()
+    clients = chance.ground.living_clients()
     if len(names) < 3:
         return None
     alone = chance.ground.leader() if chance.chooser.random() < 0.8 else chance.member()
@@ -141,7 +142,8 @@ def _draw_standstill(chance: Chance[SimulatedCluster]) -> Arguments | None:
     """One at a time, for it needs a majority that works. With a visit it lasts until sessions have ended."""
     if any(node.host is not None and node.host.is_paused for node in chance.ground.nodes.values()):
         return None
-    sides, chooser = _draw_sides_of_a_leader(chance), chance.chooser
+    sides = _draw_sides_of_a_leader(chance)
+    chooser = chance.chooser
     visit = chooser.choice((0.0, chance.seconds(1, 2)))
     return sides and {
         **sides,
@@ -169,7 +171,8 @@ def _stand_still(
     turned: its side from then on. disk: seconds for each job; 0: it is as fast as ever. asleep, awake: how many seconds
     it stands still, and is on its own after that. visit: for how many seconds more it stands still while its clients
     reach the others, where they may begin sessions of which it knows nothing."""
-    leader, everywhere = side[0], (*side, *other)
+    leader = side[0]
+    everywhere = (*side, *other)
     if disk:
         cluster.later(2 * awake + asleep + visit, cluster.slow_disk(leader, disk))
     cluster.later(
@@ -204,7 +207,8 @@ def draw_link(chance: Chance[Ground]) -> dict[str, Value]:
 
 
 def _draw_flap(chance: Chance[Ground]) -> Arguments:
-    down, up = chance.seconds(0.05, 1), chance.seconds(0.05, 1)
+    down = chance.seconds(0.05, 1)
+    up = chance.seconds(0.05, 1)
     return {**draw_link(chance), "down": down, "up": up, "times": float(chance.chooser.randrange(2, 8))}
 
 
@@ -309,7 +313,8 @@ AWAY_SECONDS = 2.0  # of a leader that dies when a member has forgotten
 
 def _draw_forgotten(chance: Chance[SimulatedCluster]) -> Arguments | None:
     """Draw a member, or two that do not lead: only those that they followed can tell what they lack."""
-    chooser, leader = chance.chooser, chance.ground.leader()
+    chooser = chance.chooser
+    leader = chance.ground.leader()
     followers = [member.id for member in chance.ground.membership.voters if member.id != leader]
     are_two = len(followers) > 2 and chooser.random() < 0.5
     return {
@@ -330,7 +335,8 @@ def _forget(
     down: seconds until they start, or longer: until all others are there, which can tell them what they lack. strike:
     seconds from then on until the leader dies, and another member comes back that has missed everything since `age`
     began; 0: none of that."""
-    leader, nodes = cluster.leader(), cluster.nodes
+    leader = cluster.leader()
+    nodes = cluster.nodes
     hosts = {name: node.host for name, node in nodes.items()}
     files = {name: nodes[name].copy() for name in members if nodes[name].may_start}
     others = [member.id for member in cluster.membership.voters if member.id not in members]
@@ -399,7 +405,8 @@ def _join(cluster: SimulatedCluster, member: str, vote: float) -> None:
 
 def _draw_reinforcement(chance: Chance[SimulatedCluster]) -> Arguments | None:
     """A member that shall vote, be there one or not, where few do."""
-    membership, nodes = chance.ground.membership, chance.ground.nodes
+    membership = chance.ground.membership
+    nodes = chance.ground.nodes
     if membership.is_changing or len(membership.voters) > FEW_VOTERS:
         return None
     waiting = [member.id for member in membership.members if membership.may_change(Change.PROMOTE, member.id)]
@@ -414,7 +421,8 @@ def _reinforce(cluster: SimulatedCluster, member: str) -> None:
 
 
 def _draw_removed(chance: Chance[SimulatedCluster]) -> Arguments | None:
-    name, kind = chance.member(), chance.chooser.choice(("leave", "removed"))
+    name = chance.member()
+    kind = chance.chooser.choice(("leave", "removed"))
     return {"member": name, "kind": kind} if chance.ground.membership.may_change(Change.REMOVE, name) else None
 
 
@@ -458,7 +466,8 @@ def _draw_heir(chance: Chance[SimulatedCluster]) -> Arguments | None:
 
 def _hand_over(cluster: SimulatedCluster, member: str, cut: float) -> None:
     """cut: seconds for which the old leader, once another campaigns, is cut off from the members, but for clients."""
-    leader, until = cluster.leader(), cluster.now + HAND_OVER_SECONDS
+    leader = cluster.leader()
+    until = cluster.now + HAND_OVER_SECONDS
     term = cluster.term(leader)
     cluster.membership.ask(Change.TRANSFER, member)
 
@@ -474,8 +483,10 @@ def _hand_over(cluster: SimulatedCluster, member: str, cut: float) -> None:
 
 def _draw_unwise(chance: Chance[SimulatedCluster]) -> Arguments | None:
     """A change after which those who are there would be no majority: of those who are away, or will be."""
-    membership, chooser = chance.ground.membership, chance.chooser
-    voters, absent = [member.id for member in membership.voters], membership.absent
+    membership = chance.ground.membership
+    chooser = chance.chooser
+    voters = [member.id for member in membership.voters]
+    absent = membership.absent
     there = [name for name in voters if name not in absent]
     away = [*absent, *chooser.sample(there, max((len(voters) - 1) // 2 - len(absent), 0))]
     there = [name for name in there if name not in away]
@@ -511,7 +522,8 @@ def _draw_silent_heir(chance: Chance[SimulatedCluster]) -> Arguments | None:
 def _hand_over_to_silence(cluster: SimulatedCluster, member: str, kind: str) -> End:
     """Let the leader hand over to a member that falls silent at that moment, while all clients have much to do. kind:
     "paused" or "dead". The leader itself comes to it late, so that all that has come meanwhile is taken in one turn."""
-    node, silenced = cluster.nodes[cluster.leader()], cluster.nodes[member].host
+    node = cluster.nodes[cluster.leader()]
+    silenced = cluster.nodes[member].host
     cluster.note(SILENT_HEIR, member, kind)
     cluster.rush.set()
     cluster.rush.clear()
@@ -539,7 +551,8 @@ def _hand_over_to_silence(cluster: SimulatedCluster, member: str, kind: str) -> 
 def _draw_upgrade(chance: Chance[SimulatedCluster]) -> Arguments | None:
     """Draw one of those that run an earlier release, first of those that vote; else of those that hold levels back;
     else any."""
-    releases, hindered = chance.ground.releases, chance.ground.hindrances.members
+    releases = chance.ground.releases
+    hindered = chance.ground.hindrances.members
     earlier = [name for name in releases.behind if releases[name].machines is not releases.latest.machines]
     voting = [member.id for member in chance.ground.membership.voters if member.id in earlier]
     names = [name for name in voting or earlier or releases.behind or chance.ground.there() if name not in hindered]

@@ -215,7 +215,8 @@ class Nemesis:
 
     def _try(self, chance: Chance[Any], name: str) -> bool:
         """Begin a fault of this kind, if there can be one now."""
-        now, fault = self.ground.now, self._faults[name]
+        now = self.ground.now
+        fault = self._faults[name]
         arguments = fault.draw(chance) if self.ground.there() else None
         if arguments is None:
             return False

@@ -38,8 +38,8 @@ LIFE = (
     Canary(
         name="A snapshot holds the state as it is when it is written",
         module="copycat.raft.machine.snapshot",
-        before="runs, queue = list(session.runs), session.events",
-        after="runs, queue = session.runs, session.events",
+        before="runs = list(session.runs)",
+        after="runs = session.runs",
         danger="what comes while it is written is in it in part, and comes again from the log",
         judges=("6", "27", "28", "30", "changed size", "mutated during iteration"),
     ),

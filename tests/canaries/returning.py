@@ -81,8 +81,8 @@ RETURNING = (
     Canary(
         name="A clock reading from before a restart is believed",
         module="copycat.raft.core.leader",
-        before="was_put_back, progress.echo_ms = progress.is_put_back, response.sent_ms",
-        after="was_put_back, progress.echo_ms = progress.is_put_back, max(progress.echo_ms, response.sent_ms)",
+        before="progress.echo_ms = response.sent_ms",
+        after="progress.echo_ms = max(progress.echo_ms, response.sent_ms)",
         also=Canary(
             name="A clock reading may be of a time that has not come",
             module="copycat.raft.core.follower",

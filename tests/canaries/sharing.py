@@ -6,8 +6,8 @@ SHARING = (
     Canary(
         name="A will is not locked for as long as its writer lives",
         module="copycat.shared.files",
-        before="self._path, self._lock = path, lock",
-        after="lock.close()\nself._path, self._lock = path, lock",
+        before="self._lock = lock",
+        after="lock.close()\nself._lock = lock",
         danger="a living process is taken for dead when another ends, and loses its locks",
         judges=("a will",),
         simulation="shared directory",

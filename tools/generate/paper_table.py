@@ -90,7 +90,8 @@ def scenarios() -> dict[str, list[str]]:
 
 def page() -> str:
     """The page as it should be."""
-    tests, scripts = marked(), scenarios()
+    tests = marked()
+    scripts = scenarios()
     parts = [HEAD]
     for section, title in SECTIONS.items():
         parts.append(f"## {section} {title}\n")

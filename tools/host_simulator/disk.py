@@ -109,7 +109,8 @@ class ProcessDisk:
             return False
 
     def rename(self, source: str, target: str) -> None:
-        source, target = self.real(source), self.real(target)
+        source = self.real(source)
+        target = self.real(target)
         self.check_may_write(source)
         self._disk.rename(source, target)
 
@@ -186,7 +187,10 @@ class ProcessFile:
         self._process = process
         self._path = path
         self._file = file
-        self.read, self.sync, self.size, self.close = file.read, file.sync, file.size, file.close
+        self.read = file.read
+        self.sync = file.sync
+        self.size = file.size
+        self.close = file.close
 
     def write_at(self, offset: int, data: bytes) -> None:
         self._process.check_may_write(self._path)

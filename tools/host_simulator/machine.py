@@ -64,7 +64,8 @@ class PathTransport:
     def __init__(self, network: Transport, directories: Directories) -> None:
         self._network = network
         self._directories = directories
-        self.statistics, self.close = network.statistics, network.close
+        self.statistics = network.statistics
+        self.close = network.close
 
     def _found(self, address: Address) -> Address:
         if self._directories.named is None:

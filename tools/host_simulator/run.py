@@ -68,8 +68,10 @@ def run_shared_seed(seed: int, *, seconds: float = SECONDS) -> SharedReport:
             await swarm.recover()
             report.problems += swarm.workload.verdicts()
         finally:
-            report.seconds, report.faults = machine.loop.now, machine.faults
-            report.invoked, report.ok = swarm.workload.counts.invoked, swarm.workload.counts.ok
+            report.seconds = machine.loop.now
+            report.faults = machine.faults
+            report.invoked = swarm.workload.counts.invoked
+            report.ok = swarm.workload.counts.ok
             report.checked = swarm.workload.figures
 
     try:
@@ -127,7 +129,8 @@ class Swarm:
 
     async def run(self, seconds: float) -> None:
         """Let processes come and go for so long, and faults happen."""
-        machine, chooser = self.machine, self._chooser
+        machine = self.machine
+        chooser = self._chooser
         nemesis = Nemesis(self, FAULTS)
         nemesis.draw(chooser, at_random(chooser, OFTEN), pause=self._pause, length=LONGEST, before=seconds)
         while machine.now < seconds:
@@ -230,7 +233,8 @@ class Swarm:
         """Wait until the last fault is over, all calls are answered, and nothing is kept by the dead."""
         machine = self.machine
         await asyncio.sleep(LONGEST + 2)
-        hosts, under_way = machine.hosts, self._under_way
+        hosts = machine.hosts
+        under_way = self._under_way
         await self._until(lambda: all(hosts[name].is_dead for name in under_way.values()), "processes to begin and end")
         before = self.workload.counts.ok
         while len(machine.living) < 2:
@@ -278,7 +282,8 @@ class Swarm:
             await asyncio.sleep(POLL_SECONDS)
 
 
-KILL, PAUSE = ALL_FAULTS["kill"], ALL_FAULTS["pause"]
+KILL = ALL_FAULTS["kill"]
+PAUSE = ALL_FAULTS["pause"]
 
 FAULTS: dict[str, Fault] = {
     "kill": KILL,

@@ -186,7 +186,8 @@ class Trial:
         """ "survived", "killed", or "timeout", which is a kill too."""
         copy = self._copies.get()
         target = copy / mutant.path
-        original, times = target.read_bytes(), target.stat()
+        original = target.read_bytes()
+        times = target.stat()
         try:
             target.write_text(mutant.code, encoding="utf-8")
             output = self._run(copy, self.seconds * 4 + 60)

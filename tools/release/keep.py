@@ -46,7 +46,8 @@ def run(release: Release, directory: Path, *arguments: str) -> str:
 
 def keep(commit: str) -> Path:
     """Have the release write its data; the file with them."""
-    release, path = released(commit), STORED / f"{commit}.tar.xz"
+    release = released(commit)
+    path = STORED / f"{commit}.tar.xz"
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
         told = json.loads(run(release, directory, str(PROGRAM), "write", name))

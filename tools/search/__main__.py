@@ -50,7 +50,8 @@ def _chosen(only: list[str]) -> list[tuple[str, str]]:
 
 
 def _search(options: argparse.Namespace, ground: str, workload: str) -> bool:
-    began, known = monotonic(), set[str]()
+    began = monotonic()
+    known = set[str]()
 
     def tell(part: SearchPart) -> None:
         for kind, (plan, problem) in part.findings.items():

@@ -115,7 +115,8 @@ class SteppedCores(CoreCluster):
         """Go on with the work if it is done, ask again if not for long, and read, from all who take themselves for the
         leader."""
         if self.done < len(self.work) and self.has_happened(self.work[self.done]):
-            self.done, self.looks = self.done + 1, 0
+            self.done = self.done + 1
+            self.looks = 0
         self.rest += self.done == len(self.work)
         known = max(self.cluster.ends, default=0)
         for name, node in self.nodes.items():
@@ -210,7 +211,8 @@ class SteppedCores(CoreCluster):
         raft = node.raft
         if raft is None:
             return None
-        role, log = raft.role, raft.log
+        role = raft.role
+        log = raft.log
         members = role.members.values() if isinstance(role, Leader) else ()
         return (
             (raft.term, raft.vote, raft.persisted_term, raft.persisted_vote, raft.commit_index, raft.leader),
@@ -223,7 +225,9 @@ class SteppedCores(CoreCluster):
 
     def settle(self) -> None:
         """Nothing more goes wrong: soon all must hold a new command, and one member alone must lead."""
-        end, asked, body = self.now + CALM_MS, None, b"!"
+        end = self.now + CALM_MS
+        asked = None
+        body = b"!"
         while self.now < end:
             leader = self.leader()
             raft = None if leader is None else self.nodes[leader].raft
@@ -331,11 +335,13 @@ def _go_on(cores: SteppedCores, left: int, seen: dict[int, int] | None, outcome:
                 return
             seen[state] = left
         kinds, (name, event) = cores.kinds() if left else [], cores.coming()
-        step, before = cores.steps, cores.outline(name) if kinds else None
+        step = cores.steps
+        before = cores.outline(name) if kinds else None
         cores.advance()
         if not kinds:
             continue
-        changes, is_new = cores.outline(name) != before, cores.offered.get(name) != before
+        changes = cores.outline(name) != before
+        is_new = cores.offered.get(name) != before
         cores.offered[name] = before
         outcome.branches += [
             Mishap(step, kind, *_named(name, event)) for kind in kinds if (changes if kind in MESSAGE_KINDS else is_new)

@@ -117,7 +117,8 @@ class FakeDisk:
     def open(self) -> LogView:
         """Return what a start finds: what was durable, from the newest snapshot on, whose state is the first."""
         del self.blocks[self.durable :]
-        self.aside, self.state = b"", []
+        self.aside = b""
+        self.state = []
         if self.snapshots:
             newest, data = self.snapshots[-1]
             self.state = decode_state(data)
@@ -141,7 +142,8 @@ class FakeDisk:
         return self.snapshots[-1][0] if self.snapshots else None
 
     def reset(self, snapshot: SnapshotId) -> None:
-        self.blocks, self.durable = [], 0
+        self.blocks = []
+        self.durable = 0
         self.base = (snapshot.index, snapshot.term, snapshot.chain)
 
     def flushed(self, index: int, term: int) -> bool:
@@ -412,7 +414,9 @@ class CoreCluster:
 
     def check_word(self, node: CoreNode, leader: str, answer: AppendResponse) -> None:
         """7: a member acknowledges what is durable with it and agrees with its leader's log."""
-        raft, index, others = node.raft, answer.match_index, self.nodes[leader].raft
+        raft = node.raft
+        index = answer.match_index
+        others = self.nodes[leader].raft
         if raft is None or not index:
             return
         durable = node.blocks[node.durable - 1].last_index if node.durable else node.base[0]
@@ -435,7 +439,8 @@ class CoreCluster:
     def resume(self, name: str) -> None:
         """After a pause, handle everything that waited, in one turn."""
         node = self.nodes[name]
-        events, node.paused = node.paused or [], None
+        events = node.paused or []
+        node.paused = None
         self.step(name, events)
 
     def perform(self, node: CoreNode, effect: Any) -> None:

@@ -168,7 +168,8 @@ class MemberSteps(Trace):
         return raft.term, raft.vote, raft.role.name, raft.log.last_index, raft.durable_index, raft.commit_index
 
     def _begin(self, kind: str, name: str) -> None:
-        cluster, loop = self.cluster, self.cluster.loop
+        cluster = self.cluster
+        loop = self.cluster.loop
         mend: Callable[[], object] = partial(cluster.start, name)
         if kind in FORGETFUL:
             leaders = cluster.invariants.leaders

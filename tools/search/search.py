@@ -130,7 +130,8 @@ def search(
     says what is done; None: nothing is kept. tell: called with each part.
     """
     plans = first_mishaps(ground, workload, choice)
-    whole, done = SearchPart(f"{ground} {workload}", schedules=1), set()
+    whole = SearchPart(f"{ground} {workload}", schedules=1)
+    done = set()
     file = None if folder is None else folder / f"{ground}-{workload}-{mishaps}-{choice}-{version()}.jsonl"
     if file is not None and file.exists():
         for line in file.read_text(encoding="utf-8").splitlines():

@@ -259,7 +259,8 @@ def line_of(module: str, name: str, thing: Any, twin: Any) -> str:
     parts = [] if is_called else parts
     label = "Has"
     if twin is not None:
-        label, others = "Also has", [*members_of(twin), *parts_of(twin)] if isinstance(twin, type) else []
+        label = "Also has"
+        others = [*members_of(twin), *parts_of(twin)] if isinstance(twin, type) else []
         members = [each for each in members if each.partition("(")[0] not in others]
     behind = f" {label}: {code(members)}." if members else ""
     return f"- **`{title}`**{f' ({code(parts)})' if parts else ''}: {sentence(module, name, thing)}{behind}"
@@ -274,7 +275,8 @@ def names_in(module: str) -> Iterator[tuple[str, Any]]:
 
 def section(module: str, known: dict[int, str], awaited: dict[str, Any]) -> str:
     """The names of a module. known: in which module each thing was before. awaited: what was there, by name."""
-    lines, again = [], dict[str, list[str]]()
+    lines = []
+    again = dict[str, list[str]]()
     for name, thing in names_in(module):
         if (before := known.setdefault(id(thing), module)) != module:
             again.setdefault(before, []).append(name)
@@ -311,7 +313,8 @@ def old_names() -> str:
 
 def page() -> str:
     """The page as it should be."""
-    known, awaited = dict[int, str](), dict[str, Any]()
+    known = dict[int, str]()
+    awaited = dict[str, Any]()
     sections = {module: section(module, known, awaited) for module in MODULES}
     sections |= {"Plug-ins": plug_ins(), "Old names": old_names()}
     return "\n".join([HEAD, *(f"## {title}\n\n{text}\n" for title, text in sections.items())])

@@ -129,7 +129,8 @@ def meaning_of(setting: Setting) -> str:
 
 def server_rows() -> Iterator[str]:
     """A row for each setting of a member or a client, by name."""
-    known, rows = arguments(), dict[str, str]()
+    known = arguments()
+    rows = dict[str, str]()
     for setting in load("server").settings:
         argument = known.pop(OTHER_NAMES.get(setting.attribute, setting.attribute), None)
         names = flags_of(setting, "COPYCAT_") + (f"<br>{python_of(argument)}" if argument else "")

@@ -141,7 +141,8 @@ class Consumer:
             self._watching.start(self._look_aside(tell))
 
     async def _look_aside(self, tell: Callable[[str, Message, int], object]) -> None:
-        pauses, seen = Backoff(ASIDE_SECONDS), set[tuple[str, int]]()
+        pauses = Backoff(ASIDE_SECONDS)
+        seen = set[tuple[str, int]]()
         while True:
             await pauses.pause()
             for queue in [queue for levels in self._queues.values() for queue in levels]:
@@ -296,7 +297,9 @@ class Consumer:
 
         `name` is that of the consumed queue, or None if `arrive` delivers the message at once.
         """
-        item, tag, session_id = job.item, f"{job.path}/{job.token}", queue.session.session_id
+        item = job.item
+        tag = f"{job.path}/{job.token}"
+        session_id = queue.session.session_id
         held: Future[Settled] = get_running_loop().create_future()
         self._held[tag] = held, cast("Task[Any]", current_task())
         if name is not None:
@@ -376,7 +379,8 @@ class Pool:
 
     def fail(self, message: Any, why: Exception) -> None:
         """The task of this message has failed, for those who wait for it."""
-        app, headers = self._worker.app, message.headers
+        app = self._worker.app
+        headers = message.headers
         task = app.tasks.get(headers.get("task"))
         embedded = message.payload[2] if message.body else None
         request = Context({**headers, **(embedded or {})})

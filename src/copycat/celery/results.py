@@ -166,7 +166,8 @@ class Backend(KeyValueStoreBackend):
         self._put(stored_key(key), plain_value(value), self._ttl(expires))
 
     def _put(self, key: str, value: Any, ttl: float | None) -> None:
-        results, loop = self._patient.handle(RESULTS, ResultMap), self._patient.loop
+        results = self._patient.handle(RESULTS, ResultMap)
+        loop = self._patient.loop
 
         def put(value: Any) -> Awaitable[None]:
             return _replace(loop, partial(results.put, key, value, ttl=ttl))
@@ -189,7 +190,8 @@ class Backend(KeyValueStoreBackend):
 
     def expire(self, key: str | bytes, value: Any) -> bool:
         """Forget what is stored for a key after `value` seconds. 0 changes nothing. Returns whether the key exists."""
-        place, stored = self._place, stored_key(key)
+        place = self._place
+        stored = stored_key(key)
         found = _results(place).get(stored)
         if found is None or not value:
             return found is not None
@@ -328,7 +330,8 @@ class Backend(KeyValueStoreBackend):
         Raises:
             celery.exceptions.TimeoutError: The time is up. If there is an outage, the message names its cause.
         """
-        read, deadline = partial(self._read_many, READY_STATES), _deadline_after(timeout)
+        read = partial(self._read_many, READY_STATES)
+        deadline = _deadline_after(timeout)
         watch = self._watch(task_ids, read, deadline, interval, on_interval, None, max_iterations, READY_STATES)
         for task_id, meta in watch:
             if on_message is not None:
@@ -410,7 +413,8 @@ class TaskProgress:
         self._task_ids = missing[:1] if self._on_message is None else missing
         keys = {task_id: stored_key(self._backend.get_key_for_task(task_id)) for task_id in self._task_ids}
         with suppress(*TROUBLE):
-            results, loop = place.handle(RESULTS, ResultMap), place.loop
+            results = place.handle(RESULTS, ResultMap)
+            loop = place.loop
 
             async def register(method: Any, task_id: str) -> None:
                 hear = partial(self._hear, task_id)

@@ -41,9 +41,11 @@ class Scheduler(beat.Scheduler):
     """
 
     def __init__(self, app: Any, **options: Any) -> None:
-        where, setting = app.conf.get("beat_place"), "beat_place"
+        where = app.conf.get("beat_place")
+        setting = "beat_place"
         if where is None:
-            where, setting = app.conf.broker_write_url, "broker_url"
+            where = app.conf.broker_write_url
+            setting = "broker_url"
         self._place = Location(where, app.conf.broker_transport_options.get("open"), setting=setting)
         self._suffix = _path_suffix(app.conf.get("beat_schedule_name"))
         self._owner = f"{app.main}:{key_text(app.conf.task_default_queue)}"  # many applications share one of the two

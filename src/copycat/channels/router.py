@@ -110,7 +110,8 @@ class Router:
         self._work = 0  # since the last yield, in deliveries
         self._confirming: set[str] = set()  # the tokens of changes that are applied, but may still be in CHANGES
         # Handles cannot be created on Copycat's event loop.
-        topic, _ = self.topic, self._queue_groups
+        topic = self.topic
+        _ = self._queue_groups
         self._changes = self._open_changes()
         self.id = uuid4().hex[:12] if self._changes is None else CONFIRMING + uuid4().hex[:11]
         self._serializer = topic.serializer

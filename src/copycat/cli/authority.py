@@ -26,8 +26,10 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from copycat.errors import ConfigurationError
 from copycat.io.transport.transport import Role, uri_of
 
-KEY_FILE, CERTIFICATE_FILE = "ca.key", "ca.crt"
-AUTHORITY_DAYS, DAYS = 3650, 730
+KEY_FILE = "ca.key"
+CERTIFICATE_FILE = "ca.crt"
+AUTHORITY_DAYS = 3650
+DAYS = 730
 BACKDATED = timedelta(hours=1)
 """Clocks differ: those that are behind take a new certificate all the same."""
 

@@ -233,10 +233,12 @@ class BackupSchedule:
         return sorted(each.name for each in self._directory.glob("*") if names.fullmatch(each.name))
 
     async def _attempt(self) -> None:
-        now, last = datetime.fromtimestamp(int(self._now()), UTC), self._last()
+        now = datetime.fromtimestamp(int(self._now()), UTC)
+        last = self._last()
         if not self._failures and last is not None and (now - last).total_seconds() > LATE * self._every_s:
             _log.warning("backups were missed: the last one is of %s. One is taken now", last)
-        name, problem = now.strftime(NAME), None
+        name = now.strftime(NAME)
+        problem = None
         try:
             await self._take(self._directory / name)
         except CopycatError as error:
@@ -246,7 +248,9 @@ class BackupSchedule:
             _log.error("no backup: %s. It is tried again in %.0f s", error, rest)
             problem = str(error) if self._failures >= FAILURES_TOLD else None
         else:
-            self._failures, self._again_at, self._taken = 0, 0.0, now
+            self._failures = 0
+            self._again_at = 0.0
+            self._taken = now
             self._pauses.reset()
             self._remove_old(name)
         newest = self._last()

@@ -100,7 +100,9 @@ async def fill(maps: Sequence[Map], keys: Sequence[str], value: bytes, mark: str
 
 def start_of(job: BenchJob, maps: Sequence[Map], keys: Sequence[str], value: bytes, chance: random.Random) -> Start:
     """Return a function that starts one operation of a session."""
-    count, level, only = len(keys), ConsistencyLevel[job.consistency], maps[0]
+    count = len(keys)
+    level = ConsistencyLevel[job.consistency]
+    only = maps[0]
 
     def put() -> "Future[Any]":
         return only.put(keys[int(chance.random() * count)], value)

@@ -221,7 +221,8 @@ def _decode(file: Path, data: bytes) -> str:
             raise SettingError(
                 f"{file} begins as {encoding.upper()} and continues otherwise: save it as UTF-8"
             ) from error
-        line, byte = data.count(b"\n", 0, error.start) + 1, data[error.start : error.start + 1]
+        line = data.count(b"\n", 0, error.start) + 1
+        byte = data[error.start : error.start + 1]
         raise SettingError(
             f"{file} is not UTF-8, but perhaps Windows-1252, in which the byte 0x{byte.hex()} of line {line} is "
             f"{byte.decode('cp1252', 'replace')!r}: save it as UTF-8"
@@ -476,7 +477,8 @@ class Argument:
     """An argument that is no setting, as `ArgumentParser.add_argument` takes it."""
 
     def __init__(self, *names: str, **described: Any) -> None:
-        self.names, self.described = names, described
+        self.names = names
+        self.described = described
 
 
 JSON = Argument("--json", action="store_true", help="print one JSON object")

@@ -54,7 +54,8 @@ class ConsoleService(Service):
         self._ends = AsyncExitStack()
 
     async def begin(self) -> None:
-        options, ends = self._options, self._ends
+        options = self._options
+        ends = self._ends
         members, way = await ends.enter_async_context(reached(options))
         client = PatientClient(members, **way)
         server = HttpServer(Console(client, acts=options.actions), Address(HOST, options.port))

@@ -252,7 +252,8 @@ class Demo:
         self._view.live("starting")
         self._cluster.start()
         self._state = cluster = await self._cluster.wait_for_leader()
-        leader, term = cluster["leader"], cluster["term"]
+        leader = cluster["leader"]
+        term = cluster["term"]
         roles = (f"{name} LEADER term {term}" if name == leader else f"{name} follower" for name in names)
         self._view.note("   ".join(roles))
         self._writers = await open_writers(self._cluster.addresses, CLIENTS)
@@ -267,7 +268,8 @@ class Demo:
             await asyncio.sleep(LOOK_S / 2)
         if not self._tally.acknowledged:  # on a busy host the first writes may take as long
             await self._wait_for_writes()
-        acknowledged, passed = self._tally.acknowledged, loop.time() - start
+        acknowledged = self._tally.acknowledged
+        passed = loop.time() - start
         self._first_phase = None
         self._pace.batch, self._pace.rest = CALM_BATCH, CALM_REST_S
         self._report.writes_per_second = rate = acknowledged / passed
@@ -326,12 +328,14 @@ class Demo:
         self._view.step(5, "reading everything back")
         if self._sabotage:
             await self._alter_one()
-        keys, chains = Row(), Row()
+        keys = Row()
+        chains = Row()
         async with CopycatClient(self._cluster.addresses) as reader:
             for writer in self._writers:
                 self._view.live(f"{bar(keys.acknowledged / self._tally.acknowledged)} {writer.name}")
                 unique, chained = await read_back(reader, writer)
-                keys, chains = keys + unique, chains + chained
+                keys = keys + unique
+                chains = chains + chained
             jobs = {job.name: await job.read_back(reader) for job in self._jobs}
         self._report.rows = {"map": keys, "map, chained": chains, **jobs}
         self._report.unacknowledged = sum(writer.unacknowledged for writer in self._writers)
@@ -347,7 +351,8 @@ class Demo:
         seen: deque[tuple[float, int]] = deque(maxlen=round(1 / LOOK_S))
         while True:
             for _ in range(ASK_EVERY):
-                now, count = loop.time(), self._tally.acknowledged
+                now = loop.time()
+                count = self._tally.acknowledged
                 seen.append((now, count))
                 passed = now - seen[0][0]
                 rate = (count - seen[0][1]) / passed if passed else 0.0

@@ -70,7 +70,8 @@ def writable(name: str) -> Iterator[str]:
 
 def _opened(name: str) -> IO[bytes]:
     """Open a stream for writing. A pipe is, once another process reads it. Raises OSError when none does for long."""
-    pauses, until = Backoff(0.05), time.monotonic() + READER_SECONDS
+    pauses = Backoff(0.05)
+    until = time.monotonic() + READER_SECONDS
     while True:
         try:
             descriptor = os.open(name, os.O_WRONLY | os.O_NONBLOCK)

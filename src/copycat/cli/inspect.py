@@ -214,7 +214,8 @@ def as_dict(found: Inspection, configuration: Configuration | None, configuratio
 def describe(seen: Mapping[str, Any]) -> str:
     """The same for a person."""
     parts = [seen["path"]]
-    metadata, configuration = seen["metadata"], seen["configuration"]
+    metadata = seen["metadata"]
+    configuration = seen["configuration"]
     if metadata is not None:
         cluster = metadata["cluster_id"]
         parts.append(
@@ -370,7 +371,8 @@ def _item(item: Item) -> str:
 
 def describe_block(seen: Mapping[str, Any]) -> str:
     """The same for a person, a line and one for each item."""
-    first, last = seen["first_index"], seen["last_index"]
+    first = seen["first_index"]
+    last = seen["last_index"]
     span = str(first) if first == last else f"{first} to {last}"
     head = f"{span}: {seen['kind']}, term {seen['term']}, log time {seen['time']} ms, {seen['wall_time']}, "
     return "\n".join(

@@ -167,7 +167,8 @@ class _Holder:
 
     async def _hold(self) -> int:
         options, (command, *_) = self._options, self._options.program
-        name, seconds = process_name(command), options.session_timeout
+        name = process_name(command)
+        seconds = options.session_timeout
         async with (
             reached(options) as (members, way),
             Shell(members, name=name, session_timeout=seconds, **way) as shell,
@@ -203,7 +204,8 @@ class _Holder:
 
     async def _wait(self, shell: Shell, stack: AsyncExitStack) -> Grant:
         """Wait for the grant, which is held until the stack is left. Raises LockTimeoutError when time is up."""
-        loop, timeout = asyncio.get_running_loop(), self._options.timeout
+        loop = asyncio.get_running_loop()
+        timeout = self._options.timeout
         until = None if timeout is None else loop.time() + timeout
         scope = await self._scopes(shell)
         notice = loop.call_later(NOTICE_SECONDS, self._notice)
@@ -219,7 +221,8 @@ class _Holder:
 
     async def _scopes(self, shell: Shell) -> Callable[..., HeldScope[Any]]:
         """Return a function that makes a scope for what is at the path; there is a lock or a semaphore afterwards."""
-        path, limit = self._options.name, self._options.limit
+        path = self._options.name
+        limit = self._options.limit
         if await entry_at(shell, path) is None:
             await shell.create(path, DistributedLock if limit is None else DistributedSemaphore)
         kind, handle = await resource_at(shell, path)
@@ -334,7 +337,9 @@ class Program:
         """
         self.send(signal.SIGTERM)
         self.send(signal.SIGCONT)  # it may be stopped
-        until, is_killed, cancelled = self._loop.time() + self._patience, False, None
+        until = self._loop.time() + self._patience
+        is_killed = False
+        cancelled = None
         pauses = Backoff(0.05)
         while not (self._ended.done() and (is_killed or not self._is_there())):
             if self._loop.time() >= until:

@@ -225,7 +225,8 @@ def make_parsers(known: Iterable[Subcommand]) -> tuple[ArgumentParser, dict[str,
             child = commands.add_parser(command.name, help=command.summary)
         else:
             child = commands.add_parser(command.name)  # argparse lists what has a help, even an empty one
-        child.description, child.epilog = command.summary, command.epilog
+        child.description = command.summary
+        child.epilog = command.epilog
         child.formatter_class = RawDescriptionHelpFormatter
         parsers[command.name] = child
         for each in command.arguments:

@@ -59,10 +59,13 @@ async def transfer(options: Namespace) -> tuple[ChangeOutcome, str]:
     A leader says only that it has begun to hand over, and gives that up when the other does not get level. So it is
     asked again, until another leads. Raises: NoLeaderError, saying why it does not, when the time is up; else as `ask`.
     """
-    members, wanted = members_of(options.members), options.member
+    members = members_of(options.members)
+    wanted = options.member
     loop = asyncio.get_running_loop()
     deadline = loop.time() + options.timeout
-    before, outcome, asked_at = None, None, 0.0
+    before = None
+    outcome = None
+    asked_at = 0.0
     pauses = Backoff(0.1)
     while True:
         cluster = summary(await ask_all(members, min(LOOK_SECONDS, options.timeout), options.tls))
@@ -78,7 +81,8 @@ async def transfer(options: Namespace) -> tuple[ChangeOutcome, str]:
                 f"{_why_not(cluster, wanted)}"
             )
         if leader is not None and (outcome is None or now >= asked_at + AGAIN_SECONDS):
-            outcome, asked_at = await ask(options, deadline - now), now
+            outcome = await ask(options, deadline - now)
+            asked_at = now
         await pauses.pause()
 
 
@@ -125,7 +129,8 @@ def member(options: Namespace) -> int:
         return tell(options, f"{leader} leads", told)
     outcome = asyncio.run(ask(options, options.timeout))
     configuration = decode_configuration(outcome.configuration)
-    members, passive = configuration.members, configuration.passive
+    members = configuration.members
+    passive = configuration.passive
     without = f"; without a vote {', '.join(passive)}" if passive else ""
     text = f"members as of index {outcome.index}: {', '.join(members)}{without}"
     return tell(options, text, {"index": outcome.index, "members": members, "passive": passive})

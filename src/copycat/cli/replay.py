@@ -101,7 +101,8 @@ def _replay(options: Namespace) -> int:
 
 def _find_misunderstood(rehearsal: Rehearsal) -> tuple[int, str]:
     """Count the commands, and return the first that the class does not take."""
-    count, found = 0, ""
+    count = 0
+    found = ""
     for answer in rehearsal.answers:
         count += 1
         if not answer.is_understood and not found:

@@ -148,7 +148,8 @@ def check(options: Namespace, path: str) -> int:
         asyncio.run(
             _start(RaftServer(ALONE, [ALONE], machines=make_machines, storage=storage, transport=LocalTransport()))
         )
-    backup, wall_ms = restored.backup, restored.executor.context.wall_ms
+    backup = restored.backup
+    wall_ms = restored.executor.context.wall_ms
     time = datetime.fromtimestamp(wall_ms / 1000, UTC).isoformat(sep=" ", timespec="seconds") if wall_ms else None
     held = None if options.machine is not None else write_export(path, len)
     resources = len(restored.executor.machines.hosts) - 1  # without the catalog; exports leave out locks

@@ -369,7 +369,8 @@ class SharedService(Service):
             raise SettingError("--id and --members go together: which of the members is this one?")
         storage = storage_of(options)
         if options.members is None:
-            options.id, options.members = ALONE, [ALONE]
+            options.id = ALONE
+            options.members = [ALONE]
             self._transport: Transport = LocalTransport(refusal=NO_ADDRESS)
         else:
             self._transport = transport_of(options)
@@ -424,7 +425,9 @@ class HaltedService(Service):
 
     def __init__(self, options: Namespace, why: str, address: Address | None) -> None:
         super().__init__(until_eof=False)
-        self._options, self._why, self._address = options, why, address
+        self._options = options
+        self._why = why
+        self._address = address
         self._transport = transport_of(options)
         self._http: HttpServer | None = None
 
@@ -550,7 +553,8 @@ def renew(options: Namespace, storage: Storage) -> None:
         metadata = keeper.load()
         if metadata is not None and not is_same(metadata.member_id, own.id):
             return  # likewise
-        chosen, joins = own.id, False
+        chosen = own.id
+        joins = False
         if metadata is not None and (metadata.cluster_id or metadata.begins_with):
             chosen = metadata.member_id
         else:

@@ -79,7 +79,9 @@ class Service:
             self._stop()
 
 
-SOCKET, WATCHDOG, WATCHDOG_PROCESS = "NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"
+SOCKET = "NOTIFY_SOCKET"
+WATCHDOG = "WATCHDOG_USEC"
+WATCHDOG_PROCESS = "WATCHDOG_PID"
 
 
 def notify(word: str) -> None:

@@ -188,7 +188,8 @@ def _shown(whole: dict[str, Any]) -> str:
 def summary(reports: Sequence[Report], seconds: float, real_seconds: float) -> dict[str, Any]:
     """All of them together, as plain values."""
     counters = {name: sum((getattr(report, name) for report in reports), Counter[str]()) for name in COUNTERS}
-    simulated, cpu = sum(report.seconds for report in reports), sum(report.cpu_seconds for report in reports)
+    simulated = sum(report.seconds for report in reports)
+    cpu = sum(report.cpu_seconds for report in reports)
     return {
         "version": __version__,
         "seeds": len(reports),
@@ -234,7 +235,8 @@ def shortcomings(reports: Sequence[Report], seconds: float) -> list[str]:
     reached = Counter(mark for report in reports for mark in report.marks)
     borne = {what: sum(holds(report.settings) for report in reports) for what, holds in CIRCUMSTANCES.items()}
     undecided = sum(report.checked["unknown verdicts"] for report in reports)
-    invoked, ok = sum(report.invoked for report in reports), sum(report.ok for report in reports)
+    invoked = sum(report.invoked for report in reports)
+    ok = sum(report.ok for report in reports)
     demands = [
         (median(report.seconds for report in reports) >= SECONDS, f"a median of less than {SECONDS:g} simulated s"),
         (median(report.invoked for report in reports) >= 200, "a median of less than 200 operations"),

@@ -200,7 +200,8 @@ def why_not_ready(cluster: Mapping[str, Any], commit_index: int) -> str | None:
 async def wait_until_ready(ask: Callable[[], Awaitable[Answers]], seconds: float) -> tuple[dict[str, Any], str | None]:
     """Ask until every member is ready, or time is up: the last answers, and why not."""
     loop = asyncio.get_running_loop()
-    began, commit_index = loop.time(), 0
+    began = loop.time()
+    commit_index = 0
     pauses = Backoff(0.2, 2.0, 1.1)  # a tenth of the time that has passed: members have other work than to answer
     while True:
         cluster = summary(await ask())
@@ -226,7 +227,8 @@ def status(options: Namespace) -> int:
     """Ask, and print what was answered."""
     members, way = servers_of(named(options), options.tls)
     if options.wait is None:
-        cluster, why = summary(asyncio.run(ask_all(members, options.timeout, **way))), None
+        cluster = summary(asyncio.run(ask_all(members, options.timeout, **way)))
+        why = None
     else:
         asked = partial(ask_all, members, options.timeout, **way)
         cluster, why = asyncio.run(wait_until_ready(asked, options.wait))

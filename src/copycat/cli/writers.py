@@ -96,7 +96,8 @@ class Writer:
         """Write. Raises what says that a put can never succeed."""
         loop = asyncio.get_running_loop()
         while not pace.is_over:
-            first, link = self.next_key, self.chain_next
+            first = self.next_key
+            link = self.chain_next
             self.next_key += pace.batch
             puts = [self.map.put(key_of(number), self.value_of(number)) for number in range(first, self.next_key)]
             chained = self.map.put(CHAIN, str(link))
@@ -309,7 +310,8 @@ class Publishing:
     async def _stand(self, election: DistributedLeaderElection, topic: DistributedTopic[list[int]], pace: Pace) -> None:
         async def lead(term: Term) -> None:
             loop = asyncio.get_running_loop()
-            end, number = loop.time() + TERM_S, 0
+            end = loop.time() + TERM_S
+            number = 0
             while loop.time() < end and not pace.is_over:
                 number += 1
                 message = term.epoch, number
@@ -349,13 +351,16 @@ def _note(heard: list[tuple[int, int]], message: list[int]) -> None:
 
 def compare(acknowledged: int, unsure: int, found: int) -> Row:
     """The row of something that is counted: as many as were acknowledged, and perhaps those of unknown outcome."""
-    missing, extra = max(0, acknowledged - found), max(0, found - acknowledged - unsure)
+    missing = max(0, acknowledged - found)
+    extra = max(0, found - acknowledged - unsure)
     return Row(acknowledged, acknowledged - missing, missing, extra)
 
 
 async def open_jobs(clients: Sequence[CopycatClient]) -> list[ClientJob]:
     """The three jobs, shared by these clients."""
-    counting, turns, publishing = Counting([]), TakingTurns([]), Publishing([])
+    counting = Counting([])
+    turns = TakingTurns([])
+    publishing = Publishing([])
     for client in clients:
         counting.values.append(await client.create("demo-counter", DistributedAtomicValue[int]))
         lock = await client.create("demo-lock", DistributedLock)

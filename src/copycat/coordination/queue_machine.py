@@ -178,7 +178,8 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
                     ages.extend((id_, item.since))
                 yield id_, item.value, item.attempts, item.due
 
-        items, numbers = noted(copy(self._items)), iter(ages)
+        items = noted(copy(self._items))
+        numbers = iter(ages)
         dead = ((id_, item.value, item.attempts, item.due) for id_, item in copy(self._dead))
         times = zip(numbers, numbers, strict=True)
         return chain(
@@ -249,7 +250,9 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         """Plain puts, while no worker waits."""
         if self._line:
             return
-        items, ready, since = self._items, self._ready, self._now()
+        items = self._items
+        ready = self._ready
+        since = self._now()
         for index, (_, _, _, value, delay_ms, limit) in enumerate(operations, commit.index):
             if value.__class__ is not bytes or not delay_ms.__class__ is limit.__class__ is int or delay_ms or limit:
                 break
@@ -295,7 +298,8 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
     def _expire(self, id_: int) -> None:
         """The time to live of an item that waits is over."""
         self._remove_expired(id_)
-        ready, items = self._ready, self._items
+        ready = self._ready
+        items = self._items
         for _ in range(2):  # more than one, so that those that went in another order do not stay
             if ready and ready[0] not in items:
                 heappop(ready)
@@ -521,7 +525,8 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
 
     def _show_next(self, _commit: Commit, limit: int) -> list[Any]:
         """Those that may be taken, in that order; then those for later, by their places."""
-        items, now = self._items, self._executor.time
+        items = self._items
+        now = self._executor.time
         ready = merge(in_order(self._ready), self._expiring.in_order(now, min(limit, PAGE_ITEMS_MAX)))
         places = chain(ready, (id_ for id_, item in items.items() if item.due))
         waiting = (id_ for id_ in places if id_ in items and not self._marks.is_over(self._executor, id_))
@@ -533,7 +538,8 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
     def _show_items(self, found: Iterable[tuple[int, int]], limit: int) -> list[Any]:
         """A page of items. found: the id of each, and what ends its row."""
         page: list[Any] = []
-        size, now = 0, self._executor.time
+        size = 0
+        now = self._executor.time
         for id_, last in islice(found, min(limit, PAGE_ITEMS_MAX)):
             item = self._items[id_]
             page += id_, item.value, item.attempts, UNKNOWN_AGE if item.since == UNKNOWN_AGE else now - item.since, last
@@ -553,7 +559,8 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
 
     def _page(self, id_: int) -> Iterator[tuple[int, QueueItem]]:
         """Some dead items after this one."""
-        size, first = 0, bisect_right(self._dead_ids, id_)
+        size = 0
+        first = bisect_right(self._dead_ids, id_)
         for each in self._dead_ids[first : first + PAGE_ITEMS_MAX]:
             item = self._dead[each]
             yield each, item
@@ -570,7 +577,8 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
             raise ValueError("a lease is not negative, and an item has one attempt at least")
 
     def _has_enough(self, claim: PoolClaim) -> bool:
-        ready, items = self._ready, self._items
+        ready = self._ready
+        items = self._items
         # Only before version 5 does `_ready` hold expired items. Which of them earlier claims have skipped is not in
         # snapshots, so a restored member may answer differently. The loop stays because old logs must replay as before.
         passed_over = 0
@@ -583,7 +591,8 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
 
     def _take(self, claim: PoolClaim) -> list[Any]:
         lease_ms, _ = claim.terms
-        ready, expiring = self._ready, self._expiring.first(self._executor.time)
+        ready = self._ready
+        expiring = self._expiring.first(self._executor.time)
         id_ = heappop(ready) if expiring is None or (ready and ready[0] < expiring) else self._expiring.pop()
         claim.terms = (*claim.terms, id_)
         self._marks.rest(self._executor, id_)
@@ -759,7 +768,8 @@ class ItemMarks:
 
     def keep(self, executor: Executor, places: Set[int]) -> None:
         """Only the items in these places are left."""
-        marks, holders = self._marks, self._holders
+        marks = self._marks
+        holders = self._holders
         self._marks = {place: marks[place] for place in sorted(places & marks.keys())}
         self._holders = _Holders((mark.key, place) for place, mark in self._marks.items() if mark.key is not None)
         executor.let_go(marks)

@@ -69,7 +69,8 @@ class LiveCopy:
 
     def look(self, keys: Collection[str]) -> dict[str, Any] | None:
         """The values of those keys that have one; None: ask for them."""
-        copy, newer = self._copy, self._newer
+        copy = self._copy
+        newer = self._newer
         if copy is None:
             return None
         # Before the copy is read, which only gets newer. EVERYTHING comes last, because it may replace the keys.

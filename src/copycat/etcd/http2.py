@@ -661,7 +661,9 @@ class RememberingDecoder(Decoder):
         found = self._known.get(data)
         if found is None:
             entries = self.header_table.dynamic_entries
-            size, count, newest = self.header_table_size, len(entries), entries[0] if entries else None
+            size = self.header_table_size
+            count = len(entries)
+            newest = entries[0] if entries else None
             found = super().decode(data, raw)
             if sum(len(name) + len(value) for name, value in found) > HEADER_BYTES_MAX:
                 found = [*(each for each in found if each[0].startswith(b":")), HeaderTuple(TOO_LONG, b"")]

@@ -245,12 +245,14 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
         count, found = self._keys.find(compare.key, compare.range_end)
         if not count and compare.target == CompareTarget.VALUE:
             return False
-        read, holds = _FIELDS[compare.target], _HOLDS[compare.result]
+        read = _FIELDS[compare.target]
+        holds = _HOLDS[compare.result]
         return all(holds(read(each), compare.wanted) for each in (found if count else _ABSENT))
 
     def _refusal(self, step: Step) -> EtcdRefusal | None:
         """Return why nothing of this can be done. What is wrong with a put counts more than what is with a range."""
-        revision, compacted = self._keys.revision, self._keys.compacted
+        revision = self._keys.revision
+        compacted = self._keys.compacted
         refusal = None
         for each in _operations(step):
             if isinstance(each, PutRequest):
@@ -311,7 +313,8 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
         """The records in order of the keys, up to the one that reaches PAGE_BYTES."""
         count, found = self._keys.find(request.key, request.range_end, request.revision)
         kvs: list[KeyValue] = []
-        size, more = 0, False
+        size = 0
+        more = False
         for each in () if request.count_only else found:
             if size >= PAGE_BYTES or len(kvs) == request.limit > 0:
                 more = True
@@ -635,7 +638,8 @@ class KeysInOrder(Derived):
     def add(self, key: bytes) -> None:
         """A key that was not there."""
         if not self._chunks:
-            self._chunks, self._firsts = [[key]], [key]
+            self._chunks = [[key]]
+            self._firsts = [key]
             return
         at = self._chunk_of(key)
         chunk = self._chunks[at]

@@ -538,7 +538,8 @@ def arrange(request: RangeRequest, kvs: Sequence[KeyValue], more: bool) -> tuple
     if request.sort_order or request.sort_target:
         kvs = sorted(kvs, key=attrgetter(_FIELDS[request.sort_target]), reverse=request.sort_order == SortOrder.DESCEND)
     if 0 < request.limit < len(kvs):
-        kvs, more = kvs[: request.limit], True
+        kvs = kvs[: request.limit]
+        more = True
     if request.keys_only and request.sort_target == SortTarget.VALUE:
         kvs = [without_value(each) for each in kvs]
     return tuple(kvs), more

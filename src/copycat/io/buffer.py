@@ -100,12 +100,15 @@ class _Cursor:
 
     def rewind(self) -> Self:
         """Go back to position 0 and forget the mark; the limit stays."""
-        self._position, self._mark = 0, None
+        self._position = 0
+        self._mark = None
         return self
 
     def clear(self) -> Self:
         """Position 0, no limit, no mark; the bytes stay until overwritten."""
-        self._position, self._limit, self._mark = 0, None, None
+        self._position = 0
+        self._limit = None
+        self._mark = None
         return self
 
     def skip(self, count: int) -> Self:
@@ -233,7 +236,8 @@ class BufferWriter(_Cursor):
         if self._is_read_only:
             raise TypeError("the buffer is read-only")
         start = self._place(len(data), offset, self._end(), BufferOverflow)
-        end, old = start + len(data), self._store.data
+        end = start + len(data)
+        old = self._store.data
         if end > len(old):
             self._store.data = bytearray(min(max(len(old) * 2, end), self._offset + self.max_capacity))
             self._store.data[: len(old)] = old
@@ -249,7 +253,9 @@ class BufferWriter(_Cursor):
         """Move what remains to the front and go on writing after it: no limit, no mark."""
         rest = bytes(self.memory())
         self.write_bytes(rest, 0)
-        self._position, self._limit, self._mark = len(rest), None, None
+        self._position = len(rest)
+        self._limit = None
+        self._mark = None
         return self
 
 
@@ -286,5 +292,6 @@ class Buffer(BufferReader, BufferWriter):
     def as_read_only(self) -> "Buffer":
         """A buffer of the same bytes, position and limit that refuses to write, with TypeError."""
         other = Buffer(self._store, self._offset, self.max_capacity, self._limit, True)
-        other._position, other._mark = self._position, self._mark
+        other._position = self._position
+        other._mark = self._mark
         return other

@@ -59,7 +59,8 @@ def header(scope: Scope, name: str) -> str | None:
 
 async def read_body(receive: Receive, limit: int = BODY_BYTES_MAX) -> bytes:
     """The whole body. Raises HttpError for more than `limit` bytes, and when the caller hangs up before its end."""
-    parts, size = [], 0
+    parts = []
+    size = 0
     while True:
         message = await receive()
         if message["type"] != "http.request":
@@ -169,7 +170,8 @@ def is_local(scope: Scope) -> bool:
 def is_of_own_page(scope: Scope) -> bool:
     """Whether a page that this server gave out has sent the request. Programs that are no browsers say no `Origin`:
     False for them, too."""
-    origin, host = header(scope, "origin"), header(scope, "host")
+    origin = header(scope, "origin")
+    host = header(scope, "host")
     return origin is not None and host is not None and origin.lower() == f"{scope['scheme']}://{host}".lower()
 
 

@@ -71,7 +71,8 @@ def _rank(data: bytes, depth: int) -> bytes:
         return b"ft"  # right after False
     if tag != b"(" or depth == 0:
         return data
-    ranks, position = [tag], 1
+    ranks = [tag]
+    position = 1
     while position < len(data):
         start = position + _LENGTH.size
         position = start + int.from_bytes(data[position:start], "big")
@@ -89,7 +90,8 @@ def is_of(key: Any, kind: Any) -> bool:
         return is_of(key, named)
     if isinstance(kind, TypeVar):  # within generic code of the user's
         return is_of(key, kind.__bound__ or Any)
-    origin, arguments = get_origin(kind), get_args(kind)
+    origin = get_origin(kind)
+    arguments = get_args(kind)
     if kind is object or kind is Hashable or origin is Hashable:
         return True
     if origin is Union or origin is UnionType:
@@ -159,7 +161,8 @@ def _encode_enum(key: enum.Enum, registry: TypeRegistry) -> bytes:
 
 
 def _decode(data: bytes, depth: int, registry: TypeRegistry) -> Any:
-    tag, body = data[:1], data[1:]
+    tag = data[:1]
+    body = data[1:]
     if tag == b"s":
         try:
             return body.decode()

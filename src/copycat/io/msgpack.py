@@ -41,7 +41,8 @@ Where one gives up depends on its version: 3.11 at 330 levels of values and 990 
 under way; 3.13 at 497 and some 10,000. Members and clients may run different ones, so a number decides.
 """
 
-INT_MIN, INT_MAX = -(2**63), 2**64 - 1
+INT_MIN = -(2**63)
+INT_MAX = 2**64 - 1
 
 SIMPLE: Final = frozenset({str, bytes, int, bool, float})  # one MessagePack item each, told apart by it
 FLAT: Final = frozenset({*SIMPLE, type(None)})
@@ -176,7 +177,8 @@ def _walk(data: bytes, depth: int) -> bool:
     Extensions that hold an array are looked into, the others skipped. Malformed bytes are left to the decoder: it
     reads in the same order, so it stops where this loses its way, before anything after that matters.
     """
-    position, end = 0, len(data)
+    position = 0
+    end = len(data)
     outer: list[int] = []  # how many items are still to come in each container around the current one
     left = 1  # and in the current one
     while position < end:

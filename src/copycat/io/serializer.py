@@ -202,7 +202,9 @@ class Serializer:
     def _key_encoder(self, type: Any, where: str) -> Callable[[Any], bytes]:
         if type is Any:
             return self.encode_key
-        encode, registry, size_max = keys.encode_key, self._registry, keys.KEY_SIZE_BYTES_MAX
+        encode = keys.encode_key
+        registry = self._registry
+        size_max = keys.KEY_SIZE_BYTES_MAX
 
         def encode_checked(key: Any) -> bytes:
             if key.__class__ is str is type and key.isascii() and len(key) < size_max:  # most are
@@ -455,7 +457,9 @@ class Serializer:
             return b"".join(whole)
         if not _is_in_steps(value):
             return self._comparable.encode(value)
-        pieces, count, left = list[bytes](), STEP_COUNT, _members(value)
+        pieces = list[bytes]()
+        count = STEP_COUNT
+        left = _members(value)
         while some := value.__class__(islice(left, count)):
             data = self._comparable.encode(some)
             pieces.append(data)
@@ -474,7 +478,8 @@ class Serializer:
             return iter([self._typed.encode(value)])
         header = map_header if value.__class__ is dict else array_header
         pieces: list[bytes | Callable[[], bytes]] = [header(len(value))]
-        left, count = _members(value), STEP_COUNT
+        left = _members(value)
+        count = STEP_COUNT
         while some := value.__class__(islice(left, count)):
             copied = None if len(pieces) == 1 else self._typed.copied(some)  # the first ones tell how large they are
             if copied is None:

@@ -235,7 +235,8 @@ class ValueEncoding:
         kind = kinds.pop()
         if kinds or not is_record(kind) or self._registry.writer_of(kind) is not None:
             return None
-        shape, columns = self._shape_of(kind), dict[str, Any]()
+        shape = self._shape_of(kind)
+        columns = dict[str, Any]()
         for (attribute, name), get in zip(shape.fields, shape.getters, strict=True):
             column = [*map(get, members)]
             default = shape.defaults.get(attribute, shape)
@@ -328,7 +329,8 @@ class ValueEncoding:
         kind = value.__class__
         if kind is not read.__class__ or data == stored or not self._has_members(kind):
             return data
-        body, was = self._body(data), self._body(stored)
+        body = self._body(data)
+        was = self._body(stored)
         if _is_map(body) and _is_map(was):
             members = self._keep_in_map(value, self._pairs(body), read, self._pairs(was))
             body = map_header(len(members)) + b"".join(chain.from_iterable(members.items()))
@@ -475,7 +477,8 @@ class ValueEncoding:
         except Exception:  # it is something else, and the type may yet take that
             return self.convert(self.decode_trusted(data), kind)
         of_members = [list[each] for each in get_args(kind)]  # type: ignore[valid-type]  # of keys, of values
-        found, values = dict[Any, Any](), list[Any]()
+        found = dict[Any, Any]()
+        values = list[Any]()
         while some := [*islice(left, 2 * count if is_dict else count)]:
             if is_dict:
                 keys = self._decode_members(some[::2], of_members[0])
@@ -619,7 +622,8 @@ class StoredEncoding(ValueEncoding):
 
 def _records_in(type: Any) -> set[Any] | None:
     """Find the dataclasses and Structs that a type names, also in their fields; None: that cannot be known."""
-    found, left = set[Any](), [type]
+    found = set[Any]()
+    left = [type]
     while left:
         each = left.pop()
         kind = get_origin(each) or each

@@ -95,7 +95,8 @@ class EtcdKind(ResourceKind):
         return {**shown, "revision": shown["revision"][0]["revision"], **(kept[0] if kept else {})}
 
     async def page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, Any]:
-        begin, behind = prefix.encode(), key_of(after)
+        begin = prefix.encode()
+        behind = key_of(after)
         end = begin[:-1] + bytes([begin[-1] + 1]) if begin else EVERYTHING  # no text ends with the last byte
         page = RangeRequest(behind + b"\0" if behind else begin or b"\0", end, limit=reader.rows)
         everything = RangeRequest(b"\0", EVERYTHING, count_only=True)

@@ -353,7 +353,8 @@ def read_key(shown: Any) -> bytes:
 
 
 def _show_key(data: bytes) -> Any:
-    tag, body = data[:1], data[1:]
+    tag = data[:1]
+    body = data[1:]
     if tag == b"s":
         return body.decode()
     if tag == b"(":
@@ -367,7 +368,8 @@ def _show_key(data: bytes) -> Any:
 
 
 def _members(body: bytes) -> list[bytes]:
-    members, position = [], 0
+    members = []
+    position = 0
     while position < len(body):
         start = position + _LENGTH_BYTES
         position = start + int.from_bytes(body[position:start], "big")

@@ -168,7 +168,8 @@ async def administer(
     """Have an act of administration done, within `timeout` seconds (None: no limit). Raises: as `change_members`; and
     NotYetSupportedError for one that not every member knows.
     """
-    what, loop = str(asked.act), asyncio.get_running_loop()
+    what = str(asked.act)
+    loop = asyncio.get_running_loop()
     began = loop.time()
     if asked.act in SINCE:
         await _require_level(transport, addresses, SINCE[asked.act], what, timeout)
@@ -288,7 +289,8 @@ async def _make_certain(
                 raise PermissionDeniedError(outcome.error)
             if outcome.is_final:
                 raise ConfigurationError(outcome.error)
-            refusal, silent = {str(address): outcome.error}, {}
+            refusal = {str(address): outcome.error}
+            silent = {}
             break
         else:
             if unwelcome is not None and deadline is not None and not may_be_done:

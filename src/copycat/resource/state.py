@@ -56,7 +56,8 @@ def iter_parts(entries: Iterable[tuple[Any, ...]]) -> Iterator[list[Any]]:
                 size += len(each)
         if size >= PART_BYTES:
             yield part
-            part, size = [], 0
+            part = []
+            size = 0
     if part:
         yield part
 

@@ -82,7 +82,8 @@ class _Topic:
             raise HistoryError(f"a topic knows no operation {event.f!r}", line=place + 2)
         listener = self._listeners.setdefault(event.process, _Listener())
         if event.f == "listen" and event.type == OK:
-            listener.opened, listener.closed = place, None
+            listener.opened = place
+            listener.closed = None
         elif event.f == "receive" and event.type == OK:
             listener.received.append((event.value, place, event.index))
         elif event.type == INFO or (event.f == "close" and event.type == INVOKE):
@@ -97,7 +98,8 @@ class _Topic:
         message = self._publishing.pop(event.process)
         message.is_refused = event.type == FAIL
         if event.type == OK:
-            message.ended, message.is_certain = place, True
+            message.ended = place
+            message.is_certain = True
 
     def violations(self, settled: bool) -> Iterator[str]:
         """Yield what is wrong."""

@@ -173,7 +173,9 @@ def check(history: History | Iterable[Operation], model: Model[S], *, steps_max:
     """
     operations = history.operations() if isinstance(history, History) else sorted(history, key=lambda each: each.begun)
     wanted = [each for each in operations if each.ended is not None or each.f not in model.reads | model.late]
-    failures, undecided, steps = [], [], 0
+    failures = []
+    undecided = []
+    steps = 0
     parts = _parts(wanted, model)
     for part, members in parts.items():
         search = _Search(members, model, steps_max)
@@ -233,9 +235,14 @@ class _Search(Generic[S]):
 
     def run(self) -> Conclusion:
         """Search. Afterwards `steps` says how long it took."""
-        step, known, unknown = self._model.step, self._known, self._unknown
+        step = self._model.step
+        known = self._known
+        unknown = self._unknown
         count = left = len(known)
-        state, low, mask, extra = self._model.initial(), 0, 0, 0
+        state = self._model.initial()
+        low = 0
+        mask = 0
+        extra = 0
         seen: dict[tuple[int, int, S], list[int]] = {(low, mask, state): [extra]}
         line: Line = None
         back: list[tuple[int, S, int, int, int, Line, Iterator[int]]] = []  # to take moves back by
@@ -251,9 +258,11 @@ class _Search(Generic[S]):
                 if move < count:
                     bits = mask | 1 << (move - low)
                     done = (~bits & (bits + 1)).bit_length() - 1  # ones from the lowest bit on
-                    place, used = (low + done, bits >> done, after), extra
+                    place = (low + done, bits >> done, after)
+                    used = extra
                 else:
-                    place, used = (low, mask, after), extra | 1 << (move - count)
+                    place = (low, mask, after)
+                    used = extra | 1 << (move - count)
                 before = seen.setdefault(place, [])
                 if any(each & used == each for each in before):
                     continue
@@ -280,7 +289,9 @@ class _Search(Generic[S]):
     def _moves(self, extra: int) -> list[int]:
         """Return what may come next: what was invoked before the first end of what is not in order. The unknown come
         last."""
-        known, moves, end = self._known, [], None
+        known = self._known
+        moves = []
+        end = None
         count = len(known)
         move = self._after[count]
         while move != count and (end is None or known[move].begun < end):
@@ -298,7 +309,8 @@ class _Search(Generic[S]):
         return moves
 
     def _take(self, move: int) -> None:
-        before, after = self._before[move], self._after[move]
+        before = self._before[move]
+        after = self._after[move]
         self._after[before], self._before[after] = after, before
 
     def _put_back(self, move: int) -> None:

@@ -35,7 +35,8 @@ class MapModel(Model[MapState]):
         return f"{{{', '.join(entries)}}}"
 
     def apply(self, state: MapState, operation: Operation) -> tuple[Any, MapState]:
-        key, argument = operation.key, operation.argument
+        key = operation.key
+        argument = operation.argument
         previous = next((value for each, value in state if each == key), None)
         match operation.f:
             case "get":
@@ -313,7 +314,8 @@ class QueueModel(Model[QueueState]):
 
     def step(self, state: QueueState, operation: Operation) -> QueueState | Impossible:
         waiting, held, last = state
-        argument, result = operation.argument, operation.result
+        argument = operation.argument
+        result = operation.result
         match operation.f:
             case "put":
                 return waiting | {argument}, held, last
@@ -370,7 +372,8 @@ class EtcdModel(Model[EtcdState]):
 
     def apply(self, state: EtcdState, operation: Operation) -> tuple[Any, EtcdState]:
         revision, records = state
-        key, argument = operation.key, operation.argument
+        key = operation.key
+        argument = operation.argument
         there = frozenset(each for each in records if each[0] == key)
         put_at = max((each[2] for each in there), default=0)
         match operation.f, argument:

@@ -54,7 +54,8 @@ class Recorder:
         **facts: Any,
     ) -> None:
         self._clock = clock if clock is not None else SystemClock()
-        self._next, self._step = first, step
+        self._next = first
+        self._step = step
         self._facts = facts
         self._open_calls = OpenCalls()
         self._events: list[Event] = []

@@ -254,7 +254,8 @@ def replica_differences(first: ReplicaDump, second: ReplicaDump) -> str:
         differences(first.clock, second.clock, "time and timers"),
         differences(first.sessions, second.sessions, "sessions"),
     ]
-    one, other = dict(first.machines), dict(second.machines)
+    one = dict(first.machines)
+    other = dict(second.machines)
     both = [*one, *(each for each in other if each not in one)]
     found += [differences(one.get(where), other.get(where), where) for where in both]
     return "; ".join(filter(None, found)) or "the resources stand in another order"

@@ -119,7 +119,8 @@ def _explain_arguments(
     from difflib import get_close_matches
     from inspect import signature
 
-    name, parameters = function.__name__, signature(function).parameters
+    name = function.__name__
+    parameters = signature(function).parameters
     known = [each for each in parameters if each != "self"]
     if count > sum(each.kind is not each.KEYWORD_ONLY for each in parameters.values()):
         for guess, call in instead.items():

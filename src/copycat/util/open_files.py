@@ -215,7 +215,9 @@ class HiddenFile:
     def __init__(self, descriptor: int) -> None:
         close = _close_range()
         self._process = os.getpid()  # 0 once it is closed
-        self._end, self._ended, ready = allocate_lock(), allocate_lock(), allocate_lock()
+        self._end = allocate_lock()
+        self._ended = allocate_lock()
+        ready = allocate_lock()
         for lock in (self._end, self._ended, ready):
             lock.acquire()
         outcomes = deque[object]()
@@ -259,7 +261,8 @@ def _close_range() -> Callable[[int, int, int], int]:
     except ImportError as error:
         raise OSError(str(error)) from error
     system = ctypes.PyDLL(None).syscall
-    system.argtypes, system.restype = [ctypes.c_long] * 4, ctypes.c_long
+    system.argtypes = [ctypes.c_long] * 4
+    system.restype = ctypes.c_long
     return partial(system, CLOSE_RANGE)
 
 

@@ -137,7 +137,9 @@ def _two_readings(given: str, servers: str, directory: str) -> ConfigurationErro
 def _servers(text: str, end: str) -> Servers:
     """Read a URL. end: the white space that was behind it, which earlier releases took for a part of the namespace."""
     rest, _, query = text.removeprefix(SCHEME).partition("?")
-    prefers, tls, is_only = "", None, False
+    prefers = ""
+    tls = None
+    is_only = False
     for part in filter(None, query.split("&")):
         name, _, value = part.partition("=")
         if part in PREFERENCES:

@@ -67,7 +67,8 @@ def _sysctl(name: bytes) -> str:
     import ctypes  # only here: others never need it
 
     system = ctypes.CDLL(None, use_errno=True)
-    value, size = ctypes.create_string_buffer(64), ctypes.c_size_t(64)
+    value = ctypes.create_string_buffer(64)
+    size = ctypes.c_size_t(64)
     if system.sysctlbyname(name, value, ctypes.byref(size), None, ctypes.c_size_t(0)) != 0:
         raise OSError(ctypes.get_errno(), f"sysctl {name.decode()}")
     return value.value.decode("ascii")

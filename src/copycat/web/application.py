@@ -189,7 +189,8 @@ class WatchedServer:
 
     async def _run(self, ask: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """The result of a coroutine function on the server's loop. Raises as `_ask` does."""
-        own, loop = self.server.member.id, self.server.loop
+        own = self.server.member.id
+        loop = self.server.loop
         try:
             if loop is not None:
                 return await run_on(loop, ask(), seconds=ANSWER_SECONDS)

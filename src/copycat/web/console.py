@@ -182,7 +182,8 @@ def _path_of(scope: Scope) -> str | None:
 
     Some frameworks take the place away from the path, and others leave it.
     """
-    path, root = scope["path"], scope.get("root_path", "")
+    path = scope["path"]
+    root = scope.get("root_path", "")
     below = path.removeprefix(root) if root and (path == root or path.startswith(f"{root}/")) else path
     return below[1:] if below.startswith("/") else None
 
@@ -238,7 +239,8 @@ async def resource(source: Source, asked: Asked) -> dict[str, Any]:
 
     Raises UnknownResourceError.
     """
-    reader, path = PageReader(source.ask), asked.get("path", "")
+    reader = PageReader(source.ask)
+    path = asked.get("path", "")
     entry: Entry | None = await reader.ask_one(CATALOG, GET, path)
     if entry is None:
         raise UnknownResourceError(f"there is no resource at {path!r} any more")

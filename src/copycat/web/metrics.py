@@ -23,7 +23,8 @@ from copycat.raft.server.status import KINDS, OVER, Status
 from copycat.util.statistics import Histogram
 
 PREFIX = "copycat_"
-GAUGE, COUNTER = "gauge", "counter"
+GAUGE = "gauge"
+COUNTER = "counter"
 
 ROLES = ("forming", "follower", "candidate", "leader", "passive", "halted")
 REASONS = (Reason.GAP, Reason.OVERLOADED, Reason.TOO_LARGE, Reason.MALFORMED, Reason.NO_SPACE, Reason.NO_MEMORY)
@@ -77,8 +78,10 @@ class Meter:
 
     def read(self, *, names_paths: bool = True) -> list[Metric | Durations]:
         """All of it. names_paths: False adds all queues up. Raises ClosedError before the server is open."""
-        server, status = self.server, self.server.status()
-        driver, build = server.driver, (__version__, status.id, status.cluster_id)
+        server = self.server
+        status = self.server.status()
+        driver = server.driver
+        build = (__version__, status.id, status.cluster_id)
         self._look_at_resources(driver)
         return [
             *_problems(server, status),
@@ -94,7 +97,8 @@ class Meter:
 
     def _queue_lengths(self, driver: Driver | None, named: int) -> Iterator[Metric]:
         hosts = driver.executor.machines.hosts if driver is not None else {}
-        waiting, aside = Counter({"": 0}), Counter({"": 0})
+        waiting = Counter({"": 0})
+        aside = Counter({"": 0})
         for number, (path, target) in enumerate(self._queues):
             if isinstance(machine := hosts[target].machine, QueueMachine):
                 for counts, length in zip((waiting, aside), machine.lengths(), strict=True):
@@ -115,7 +119,8 @@ class Meter:
 
 
 def _problems(server: RaftServer, status: Status) -> Iterator[Metric | Durations]:
-    health, current = server.health, {problem.name for problem in status.problems}
+    health = server.health
+    current = {problem.name for problem in status.problems}
     events = {name: count for name, count in health.problems.counts.items() if not name.endswith(OVER)}
     yield _by("problem", GAUGE, "1 while this is wrong", "problem", {name: name in current for name in KINDS})
     yield _by("events_total", COUNTER, "Problems that began, and what else has happened", "event", events)
@@ -132,7 +137,8 @@ def _problems(server: RaftServer, status: Status) -> Iterator[Metric | Durations
 def _consensus(status: Status, driver: Driver | None) -> Iterator[Metric | Durations]:
     others = [name for name in status.members if name != status.id]
     reachable = {name: name not in status.unreachable for name in others}
-    role, lacking = driver.raft.role if driver is not None else None, dict.fromkeys(others, 0)
+    role = driver.raft.role if driver is not None else None
+    lacking = dict.fromkeys(others, 0)
     if isinstance(role, Leader):
         lacking |= {name: status.last_index - progress.match_index for name, progress in role.members.items()}
     commits = driver.commits.durations if driver is not None else Histogram()
@@ -145,10 +151,13 @@ def _consensus(status: Status, driver: Driver | None) -> Iterator[Metric | Durat
 
 
 def _storage(status: Status, driver: Driver | None) -> Iterator[Metric | Durations]:
-    needed, taken_ms, flushes = 0, 0, Histogram()
+    needed = 0
+    taken_ms = 0
+    flushes = Histogram()
     if driver is not None:
         flushes = driver.flusher.durations
-        needed, taken_ms = driver.snapshots.space.mark_bytes, driver.snapshots.taker.newest_ms
+        needed = driver.snapshots.space.mark_bytes
+        taken_ms = driver.snapshots.taker.newest_ms
     yield _one("commit_index", GAUGE, "Last entry that is committed", status.commit_index)
     yield _one("applied_index", GAUGE, "Last entry that the state has", status.applied_index)
     yield _one("snapshot_index", GAUGE, "Last entry in the newest snapshot", status.snapshot_index)
@@ -161,7 +170,8 @@ def _storage(status: Status, driver: Driver | None) -> Iterator[Metric | Duratio
 
 
 def _memory(server: RaftServer) -> Iterator[Metric | Durations]:
-    used, limit = server.memory.used_bytes or 0, server.memory.limit_bytes
+    used = server.memory.used_bytes or 0
+    limit = server.memory.limit_bytes
     yield _one("memory_bytes", GAUGE, "What the process takes; 0 where it is not measured", used)
     yield _one("memory_limit_bytes", GAUGE, "Beyond it a leader takes only removals; 0 for none", limit)
 

@@ -93,7 +93,8 @@ class MemberSource:
         driver = self._server.driver
         if driver is None:
             raise NoLeaderError("this member has no state yet: its cluster has not formed")
-        own, results = Caller(MEMBER_PREFIX + self._server.member.id), []
+        own = Caller(MEMBER_PREFIX + self._server.member.id)
+        results = []
         for number, (target, query, *arguments) in enumerate(questions):
             if number % AT_ONCE == 0:
                 await asyncio.sleep(0)
@@ -122,7 +123,8 @@ class MemberSource:
 
     async def hand_over(self, member: str) -> None:
         """See `Source.hand_over`."""
-        loop, asked = _loop_of(self._server), ChangeRequest(Change.TRANSFER, member)
+        loop = _loop_of(self._server)
+        asked = ChangeRequest(Change.TRANSFER, member)
         work = change_members(self._server.transport, self._addresses, asked, ACTION_SECONDS)
         await run_on(loop, work, seconds=ACTION_SECONDS + 1)
 
@@ -131,7 +133,8 @@ class MemberSource:
         if self._client is not None:  # a member that is alone cannot be dialled
             await ClientSource(self._client).end_session(session_id)
             return
-        loop, asked = _loop_of(self._server), AccessRequest(Act.END_SESSION, [session_id])
+        loop = _loop_of(self._server)
+        asked = AccessRequest(Act.END_SESSION, [session_id])
         work = administer(self._server.transport, self._addresses, asked, ACTION_SECONDS)
         await run_on(loop, work, seconds=ACTION_SECONDS + 1)
 
@@ -336,7 +339,9 @@ def found_problems(cluster: Answer) -> list[dict[str, Any]]:
     names = {problem["name"] for problem in found}
     refused_for = "no_leader" if cluster["leader"] is None else cluster["refuses_for"]
     if refusal := why_refused(answers):
-        found, names, refused_for = [{"name": REFUSED, "member": "", "text": refusal, "todo": ""}], {REFUSED}, REFUSED
+        found = [{"name": REFUSED, "member": "", "text": refusal, "todo": ""}]
+        names = {REFUSED}
+        refused_for = REFUSED
     elif refused_for == "no_leader" and "no_leader" not in names:
         found.append({"name": "no_leader", "member": "", "text": cluster["why_no_leader"], "todo": ""})
         names.add("no_leader")
@@ -415,11 +420,14 @@ def found_incidents(answers: Iterable[Answer]) -> list[dict[str, Any]]:
 
 def _incident(told: list[Answer]) -> dict[str, Any]:
     """Join what several members say of one thing that has happened."""
-    name, text = told[0]["name"], told[0]["text"]
+    name = told[0]["name"]
+    text = told[0]["text"]
     if name in TITLES:
-        title, text = _title(name, told), _sentence(name, told)
+        title = _title(name, told)
+        text = _sentence(name, told)
     elif name.endswith(OVER):
-        title, text = f"{_members(told)}: {text}", ""
+        title = f"{_members(told)}: {text}"
+        text = ""
     else:
         title, _, text = text.partition(": ")
     return {"time_ms": told[0]["time_ms"], "title": title, "text": text, "is_bad": name in TITLES}

@@ -88,7 +88,8 @@ def _table(text: str) -> str:
 
 def _spans(text: str) -> str:
     """Convert what stands in a line. Only links to other runbooks lead somewhere from here."""
-    parts, end = list[str](), 0
+    parts = list[str]()
+    end = 0
     for found in _SPAN.finditer(text):
         code, strong, label, here, target = found.groups()
         parts.append(escape(text[end : found.start()]))

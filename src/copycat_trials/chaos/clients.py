@@ -33,7 +33,8 @@ from copycat_trials.workload.work import CALL_SECONDS, Site
 from copycat_trials.workload.workload import Workload
 
 WORKS = ("map", "value", "lock", "ledger", "topic", "reads")
-REST, RESTING = "rest", "resting"
+REST = "rest"
+RESTING = "resting"
 
 NUMBERS_STEP = 1000  # between the process numbers that one client process uses
 STAY_SECONDS = 0.05  # between two uses of a lock: eras are short
@@ -151,7 +152,8 @@ class Worker:
 
     async def _look(self, server: str, name: str) -> None:
         """Ask one server again and again how long the ledger is, by a client of its own."""
-        work, chooser = self._workload.works["reads"], self._ground.streams[name]
+        work = self._workload.works["reads"]
+        chooser = self._ground.streams[name]
         reach = partial(self._ground.client, name, members=server, session_timeout=LOOK_SESSION_SECONDS)
         client = await work.insist(reach)
         ledger: Ledger = await work.create(client, work.path, Ledger)

@@ -75,7 +75,8 @@ class Processes:
                 kind, _, what = action.fault.partition(": ")
                 self.done[action.fault] += has_begun
                 facts = {"kind": kind, "what": what, "whom": [name for _, name in action.hosts()]}
-                state, number = "begins" if has_begun else "ends", nemesis.actions.index(action)
+                state = "begins" if has_begun else "ends"
+                number = nemesis.actions.index(action)
                 self._recorder.fault(kind, {**facts, "number": number, "state": state})
 
         self._began, chooser = self._loop.time(), Random(f"{seed}/faults")
@@ -189,7 +190,8 @@ class Processes:
 
     def lanes(self, some: Iterable[str], others: Iterable[str]) -> Iterator[Lane]:
         """Yield what carries data from some to others: of their own connections, and of those of the others."""
-        some, others = list(some), list(others)
+        some = list(some)
+        others = list(others)
         yield from ((link, Direction.FORWARD) for link in self._servers.links_between(some, others))
         yield from ((link, Direction.BACKWARD) for link in self._servers.links_between(others, some))
 
@@ -214,11 +216,13 @@ class Processes:
         what ends that."""
         links = [link for link, _ in self.lanes([source], [target])]
         for link in links:
-            link.delay, link.bytes_per_second = latency, rate or None
+            link.delay = latency
+            link.bytes_per_second = rate or None
 
         def end() -> None:
             for link in links:
-                link.delay, link.bytes_per_second = 0.0, None
+                link.delay = 0.0
+                link.bytes_per_second = None
 
         return end
 
@@ -285,7 +289,8 @@ def _spoiling(spoil: Callable[[Link, Direction], object]) -> Fault:
     return Fault(draw=draw_link, begin=begin, lasts=False)
 
 
-KILL, PARTITION = FAULTS["kill"], FAULTS["partition"]
+KILL = FAULTS["kill"]
+PARTITION = FAULTS["partition"]
 
 KINDS: Final[Mapping[str, Mapping[str, Fault]]] = {
     "kill": {

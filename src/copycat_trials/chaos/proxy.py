@@ -128,7 +128,8 @@ class Link:
 
     def heal(self) -> None:
         """Be a good link from now on. Connections stand."""
-        self.delay, self.bytes_per_second = 0.0, None
+        self.delay = 0.0
+        self.bytes_per_second = None
         for lane in self._lanes.values():
             lane.holds = lane.cuts = lane.flips = 0
             lane.open.set()

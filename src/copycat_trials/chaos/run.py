@@ -233,7 +233,8 @@ class _Run:
 
     def conclude(self) -> Verdict:
         """Judge, and write everything down."""
-        verdict, settings = self.verdict, self._settings
+        verdict = self.verdict
+        settings = self._settings
         history = join(*self._clients.histories(), read(self._directory / "clients" / "nemesis.jsonl"))
         history = History(history.events, {name: fact for name, fact in history.facts.items() if name != "slot"})
         history.write(self._directory / "history.jsonl")
@@ -261,7 +262,8 @@ class _Run:
 def too_little(verdict: Verdict, settings: Settings) -> list[str]:
     """Explain why a run says little, if it does: hardly anything was acknowledged, or a kind of fault never came."""
     counts = verdict.operations
-    every, ok = sum(counts.values()), counts.get("ok", 0)
+    every = sum(counts.values())
+    ok = counts.get("ok", 0)
     found = []
     if ok < ENOUGH_OK * every:
         found.append(f"only {ok} of {every} operations were acknowledged, which says little")

@@ -328,7 +328,8 @@ def build_library(directory: Path) -> Path:
     compiler = shutil.which("cc")
     if compiler is None:
         raise ClockError("there is no C compiler (cc), with which the library that shifts a wall clock is made")
-    source, library = directory / "clock.c", directory / "clock.so"
+    source = directory / "clock.c"
+    library = directory / "clock.so"
     source.write_text(SOURCE)
     command = [compiler, "-shared", "-fPIC", "-O1", "-o", str(library), str(source), "-ldl"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)

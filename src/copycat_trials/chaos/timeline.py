@@ -22,8 +22,14 @@ from copycat_trials.workload.work import kind_of
 ROWS = ("map", "value", "counter", "lock", "ledger", "topic", "reads")
 OUTCOMES = (OK, FAIL, "unknown")
 
-WIDTH, LEFT, RIGHT = 1200, 84, 16
-RATE_HEIGHT, LEADER_HEIGHT, FAULT_HEIGHT, ROW_HEIGHT, GAP = 90, 20, 16, 5, 14
+WIDTH = 1200
+LEFT = 84
+RIGHT = 16
+RATE_HEIGHT = 90
+LEADER_HEIGHT = 20
+FAULT_HEIGHT = 16
+ROW_HEIGHT = 5
+GAP = 14
 BINS = 240
 TICKS = 12
 SECOND = 1e9
@@ -70,7 +76,8 @@ class Picture:
 def picture_of(history: History, slots: Mapping[int, int]) -> Picture:
     """Gather what the history shows. slots: the slot of each life, as process numbers have it."""
     times = [event.time for event in history.events if event.process != NEMESIS] or [0, 1]
-    begins, ends = times[0], max(times[-1], times[0] + 1)
+    begins = times[0]
+    ends = max(times[-1], times[0] + 1)
     nemesis = [event for event in history.events if event.process == NEMESIS]
     leaders = [(event.time, dict(event.value)["leader"]) for event in nemesis if event.f == "leader"]
     healed = next((event.time for event in nemesis if event.f == "heal"), None)
@@ -197,7 +204,8 @@ class _Drawing:
     def _shine(self) -> Iterator[str]:
         """Every fault, faintly, from top to bottom."""
         for band in self._picture.bands:
-            x, width = self._x(band.begins), max(1.0, self._x(band.ends) - self._x(band.begins))
+            x = self._x(band.begins)
+            width = max(1.0, self._x(band.ends) - self._x(band.begins))
             yield f'<rect class="shine k-{band.kind}" x="{x:g}" y="0" width="{width:.1f}" height="{self._top - 18}"/>'
 
     def _draw_rate(self) -> None:
@@ -209,7 +217,8 @@ class _Drawing:
                 bins[min(BINS - 1, int((time - picture.begins) / length))] += 1
         rates = [count / (length / SECOND) for count in bins]
         highest = max(rates) or 1.0
-        bottom, step = self._top + RATE_HEIGHT, (WIDTH - LEFT - RIGHT) / BINS
+        bottom = self._top + RATE_HEIGHT
+        step = (WIDTH - LEFT - RIGHT) / BINS
         points = [
             f"{LEFT + (at + 0.5) * step:.1f},{bottom - rate / highest * RATE_HEIGHT:.1f}"
             for at, rate in enumerate(rates)
@@ -228,7 +237,8 @@ class _Drawing:
         starts = [*picture.leaders, (picture.ends, None)]
         self._label("leader", self._top + LEADER_HEIGHT * 0.7)
         for (since, leader), (until, _) in pairwise(starts):
-            x, width = self._x(since), self._x(until) - self._x(since)
+            x = self._x(since)
+            width = self._x(until) - self._x(since)
             if leader is None or width <= 0:
                 continue
             number = self._members.index(leader) if leader in self._members else 0
@@ -241,7 +251,8 @@ class _Drawing:
             self._label(kind, self._top + FAULT_HEIGHT * 0.72)
             for band in self._picture.bands:
                 if band.kind == kind:
-                    x, width = self._x(band.begins), max(2.0, self._x(band.ends) - self._x(band.begins))
+                    x = self._x(band.begins)
+                    width = max(2.0, self._x(band.ends) - self._x(band.begins))
                     words = f"{band.what} {band.whom}" if len(band.whom) < 14 else band.what
                     title = f"{kind}, {band.what}: {band.whom}, {(band.ends - band.begins) / SECOND:.1f} s"
                     shown = words if len(words) * 5.2 < width else ""

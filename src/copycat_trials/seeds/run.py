@@ -133,7 +133,8 @@ async def _run(
     report: Report,
     actions: Sequence[Action] | None,
 ) -> None:
-    settings, seconds = report.settings, report.fault_seconds
+    settings = report.settings
+    seconds = report.fault_seconds
     if settings.forming:
         await _form(cluster, nemesis, settings, actions)
     if settings.former:
@@ -144,7 +145,8 @@ async def _run(
         judge_ends_of_sessions(cluster, f"client-{number}")
     end = cluster.loop.now + seconds
     if actions is None:
-        chooser, length = cluster.streams["faults"], settings.fault_length
+        chooser = cluster.streams["faults"]
+        length = settings.fault_length
         last = max(end - LAST_SECONDS, cluster.loop.now + seconds / 2) if settings.last else end
         nemesis.draw(
             chooser, at_random(chooser, settings.faults), pause=settings.fault_pause, length=length, before=last
@@ -173,7 +175,8 @@ async def _form(
 ) -> None:
     """Members come, go and lose what they have not begun with, until the last one comes; then there is a cluster."""
     if actions is None:
-        chooser, length = cluster.streams["forming"], settings.forming / 2
+        chooser = cluster.streams["forming"]
+        length = settings.forming / 2
         # What happens in the last second might be on its way still when the last one comes.
         nemesis.draw(
             chooser, at_random(chooser, FORMING), pause=settings.forming / 5, length=length, before=settings.forming - 1
@@ -189,7 +192,8 @@ async def _form(
 def _draw_upgrades(cluster: SimulatedCluster, nemesis: Nemesis, settings: Settings, seconds: float) -> None:
     """A member loses its vote, and one after another is upgraded: all but one, or all, or who has held levels back once
     more."""
-    chooser, length = cluster.streams["upgrade"], settings.fault_length
+    chooser = cluster.streams["upgrade"]
+    length = settings.fault_length
     times = chooser.randint(settings.members - 1, settings.members + 1)
     if settings.members > 1:
         nemesis.draw(chooser, repeat("change-vote"), pause=seconds / UPGRADE_PAUSES, length=length, times=1)
@@ -259,15 +263,20 @@ def _gather(cluster: SimulatedCluster, workload: Workload, report: Report) -> No
     known = "; ".join(report.problems)
     report.problems += [problem for problem in cluster.problems if problem not in known]
     report.seconds = cluster.loop.now
-    report.events, report.trace = cluster.trace.events, cluster.trace.digest
+    report.events = cluster.trace.events
+    report.trace = cluster.trace.digest
     report.steps = cluster.invariants.steps
     report.elections = len(cluster.invariants.leaders)
     report.states_compared = cluster.invariants.states_compared
     report.snapshots_compared = cluster.invariants.snapshots_compared
     report.faults = Counter(cluster.faults)
-    report.marks, report.messages = cluster.invariants.marks.reached, cluster.invariants.marks.messages
+    report.marks = cluster.invariants.marks.reached
+    report.messages = cluster.invariants.marks.messages
     counts = workload.counts
-    report.invoked, report.ok, report.fail, report.unknown = counts.invoked, counts.ok, counts.fail, counts.unknown
+    report.invoked = counts.invoked
+    report.ok = counts.ok
+    report.fail = counts.fail
+    report.unknown = counts.unknown
     report.checked = workload.figures
 
 
@@ -303,7 +312,8 @@ async def recover(cluster: SimulatedCluster, workload: Workload, settings: Setti
     await cluster.until(lambda: all(each.is_running or each.is_dead for each in hosts), LIVENESS_SECONDS, "all to wake")
     await asyncio.sleep(settings.election_timeout_ms / 500)
     await cluster.elected(LIVENESS_SECONDS)  # who led when all was mended may have given up at that moment
-    term, calm = max(map(cluster.term, cluster.nodes)), cluster.loop.now + settings.calm_seconds
+    term = max(map(cluster.term, cluster.nodes))
+    calm = cluster.loop.now + settings.calm_seconds
     before, calls = workload.counts.ok, 5 * len(settings.work)
     await cluster.until(lambda: workload.counts.ok > before + calls, LIVENESS_SECONDS, "calls to be answered")
     await answer_all(cluster, LIVENESS_SECONDS)

@@ -175,12 +175,15 @@ def _enough(actions: list[Action]) -> float:
 
 
 def _read_setting(words: list[str], found: dict[str, Any]) -> None:
-    name, values = words[0], words[1:]
+    name = words[0]
+    values = words[1:]
     kind: Any
     if name in ("seed", "seconds"):
-        key, kind = name, int if name == "seed" else float
+        key = name
+        kind = int if name == "seed" else float
     elif name in SETTINGS:
-        key, kind = SETTINGS[name].name, SETTINGS[name].type
+        key = SETTINGS[name].name
+        kind = SETTINGS[name].type
     else:
         raise ValueError(f"there is no setting {name}; there are seed, seconds, {', '.join(SETTINGS)}")
     if key in found:
@@ -196,13 +199,16 @@ def _read_setting(words: list[str], found: dict[str, Any]) -> None:
 def _action(words: list[str]) -> Action:
     if len(words) < 2:
         raise ValueError("a time, and then a fault: " + ", ".join(FAULTS))
-    at, name, rest = _number(words[0]), words[1], words[2:]
+    at = _number(words[0])
+    name = words[1]
+    rest = words[2:]
     if name not in FAULTS:
         raise ValueError(f"there is no fault {name}; there are {', '.join(FAULTS)}")
     fault = FAULTS[name]
     until = None
     if len(rest) >= 2 and rest[-2] == "until":
-        until, rest = _number(rest[-1]), rest[:-2]
+        until = _number(rest[-1])
+        rest = rest[:-2]
         if not fault.lasts:
             raise ValueError(f"{name} ends by itself: it has no until")
         if until < at:

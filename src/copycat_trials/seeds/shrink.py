@@ -109,7 +109,8 @@ class _Shrinking:
         report = self._run(candidate)
         if self._kind not in map(kind, report.problems):
             return False
-        self._best, self._report = candidate, report
+        self._best = candidate
+        self._report = report
         settings = candidate.settings
         self._tell(
             f"{self._tried:4} of {self._tries}: {what}: faults {len(candidate.actions)}, "

@@ -59,12 +59,14 @@ class CacheWork(Work):
         if cache is None:
             return
         await self.insist(partial(cache.set_limit, LIMIT_BYTES))
-        caller, number = self.recorder.caller(self.path), 0
+        caller = self.recorder.caller(self.path)
+        number = 0
 
         async def act() -> None:
             nonlocal number
             number += 1
-            key, value = f"k{chooser.randrange(KEYS)}", f"{name}-{number}"
+            key = f"k{chooser.randrange(KEYS)}"
+            value = f"{name}-{number}"
             match chooser.choice(("put", "put", "add", "get", "get", "touch", "remove")):
                 case "put":
                     ttl = chooser.choice((None, None, 1.0))

@@ -35,7 +35,8 @@ class CounterWork(Work):
             steps.append("add to a key")
 
         async def act() -> None:
-            number, timeout = chooser.randint(-2, 5), CALL_SECONDS
+            number = chooser.randint(-2, 5)
+            timeout = CALL_SECONDS
             match chooser.choice(steps):
                 case "add to a key":
                     await other.record("add", partial(numbers.add, KEY, number, timeout=timeout), value=number)

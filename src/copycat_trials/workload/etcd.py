@@ -42,7 +42,8 @@ from copycat_trials.workload.work import (
     notes,
 )
 
-CHANGE, LEFT = "change", "left"
+CHANGE = "change"
+LEFT = "left"
 KEYS = 4
 LAST = b"the last"  # key, of the last change that anybody waits for
 LEASE_SECONDS = 3
@@ -76,7 +77,8 @@ class EtcdWork(Work):
         async def act() -> None:
             nonlocal number
             number += 1
-            key, value = b"k%d" % chooser.randrange(KEYS), f"{name}-{number}"
+            key = b"k%d" % chooser.randrange(KEYS)
+            value = f"{name}-{number}"
             match chooser.choice(("put", "put", "put", "get", "cas", "remove", "clear", "lease")):
                 case "put":
                     await self._write(store, caller, key, value, 0)
@@ -124,7 +126,8 @@ class EtcdWork(Work):
     async def _hold(self, store: EtcdStore, caller: Caller, key: bytes, value: str, chooser: Random) -> None:
         """Have a key go with a lease, as who leads does: so long as the lease lives, no other client has it."""
         self._leases += 1
-        lease, end = self._leases, self.recorder.caller(self.path)
+        lease = self._leases
+        end = self.recorder.caller(self.path)
         end.invoke("lapse", value=lease)
         try:
             promised = self._end_of_a_lease()

@@ -13,7 +13,8 @@ from copycat.testing.history import History
 from copycat_trials.workload.work import CALL_SECONDS, Check, Work, checked, notes
 
 ENTRIES = "expiring/entries"
-TAKEN, LEFT = "taken", "left"
+TAKEN = "taken"
+LEFT = "left"
 
 BACKLOGS = (8, 24)
 TTL_SECONDS = 0.2

@@ -47,7 +47,8 @@ class GroupWork(Work):
         async def act() -> None:
             nonlocal number
             number += 1
-            member, said = chooser.choice((name, name, WANTED)), f"{name}-{number}"
+            member = chooser.choice((name, name, WANTED))
+            said = f"{name}-{number}"
             try:
                 async with AsyncExitStack() as scopes:
                     join = partial(scopes.enter_async_context, group.join(member, said))
@@ -87,7 +88,8 @@ class GroupWork(Work):
     @classmethod
     def judge(cls, history: History) -> Iterator[Check]:
         teams: dict[int, Any] = {}  # by version
-        breaches, seen = [*breaches_seen(history, cls.path)], [event.value for event in notes(history, cls.path, SEEN)]
+        breaches = [*breaches_seen(history, cls.path)]
+        seen = [event.value for event in notes(history, cls.path, SEEN)]
         for name, version, team in seen:
             known = teams.setdefault(version, team)
             if known != team:

@@ -19,7 +19,11 @@ from copycat.testing.delivery import Hearing
 from copycat.testing.history import FAIL, INFO, INVOKE, OK, UNSTATED, Event, History
 from copycat_trials.workload.work import Check, Site, Work, breaches_seen, checked, of_kind
 
-APPEND, READ, LISTEN, LOOK, INDICES = 1, 2, 3, 4, 5
+APPEND = 1
+READ = 2
+LISTEN = 3
+LOOK = 4
+INDICES = 5
 ENTRY = 1
 LAST = "last"  # the entry after which nothing comes
 
@@ -112,7 +116,8 @@ class LedgerListener:
         """Get every entry from now on, in this session; no error: `hears` says whether it does."""
         if self.hears:
             return
-        self.hears, self._latest = True, None
+        self.hears = True
+        self._latest = None
         self._close()
         hearing = self._work.hearings[self._name] = Hearing(self._work.recorder, self._work.path)
         try:
@@ -221,7 +226,8 @@ def client_of(token: Hashable) -> str:
 def judge_entries(history: History, path: str, client_of: Callable[[Hashable], str] = client_of) -> Check:
     """The check that a ledger has each acknowledged entry once, in order, at its place, and none that was refused."""
     ledger = of_kind(history, path)
-    entries, appends = entries_of(ledger), list(appends_of(ledger))
+    entries = entries_of(ledger)
+    appends = list(appends_of(ledger))
     name = f"{path}: exactly once, nothing lost, in order"
     if entries is None:
         return checked(name, 0, [f"25: no client read {path} in the end"] if appends else [])

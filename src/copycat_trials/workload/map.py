@@ -22,13 +22,15 @@ class MapWork(Work):
 
     async def use(self, name: str, client: Copycat, chooser: Random) -> None:
         values: DistributedMap[str, str] = await self.create(client, self.path, DistributedMap[str, str])
-        callers, number = [self.recorder.caller(self.path) for _ in range(max(BURSTS))], 0
+        callers = [self.recorder.caller(self.path) for _ in range(max(BURSTS))]
+        number = 0
         seen: dict[str, str | None] = {}
 
         async def call(caller: Caller) -> None:
             nonlocal number
             number += 1
-            key, new = f"k{KEYS * self.site.era + chooser.randrange(KEYS)}", f"{name}-{number}"
+            key = f"k{KEYS * self.site.era + chooser.randrange(KEYS)}"
+            new = f"{name}-{number}"
             old = seen.get(key)
             action = chooser.choice(("put", "put", "get", "get", "cas", "put_if_absent", "remove"))
             record = partial(caller.record, key=key)

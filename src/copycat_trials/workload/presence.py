@@ -51,7 +51,8 @@ class PresenceWork(Work):
         if self.cluster.invariants.are_mixed:  # members of an earlier release do not bring anybody back
             return
         online: DistributedSet[str] = await client.create(self.path, DistributedSet[str])
-        there, alive = set[str](), set[str]()
+        there = set[str]()
+        alive = set[str]()
         for _ in range(PATIENCE_SECONDS):
             there = {name async for name in online.members()}
             away = self.cluster.stranded()

@@ -33,7 +33,8 @@ from copycat_trials.workload.work import (
 )
 
 EFFECTS = "jobs/effects"
-COUNTED, LEFT = "counted", "left"
+COUNTED = "counted"
+LEFT = "left"
 ATTEMPTS = 3
 HANDED_ON_SHARE, LATE_SHARE = 0.4, 0.15  # of items that were taken; late: when they were given back
 CONCLUDE_SECONDS = 60.0  # the longest session has ended by then
@@ -92,7 +93,8 @@ class QueueWork(Work):
         hand_on: Callable[[HeldItem[str]], Awaitable[None]],
     ) -> None:
         """Take an item, and do it or not. `loss` has an operation open while it may come back by itself."""
-        lease, patience = chooser.choice((None, None, 1.0)), chooser.uniform(0.5, 5)
+        lease = chooser.choice((None, None, 1.0))
+        patience = chooser.uniform(0.5, 5)
         try:
             async with AsyncExitStack() as scopes:
                 scope = queue.take(timeout=patience, attempts=ATTEMPTS, lease=lease)
@@ -131,7 +133,8 @@ class QueueWork(Work):
     ) -> bool:
         finish: Callable[..., Awaitable[bool]] = getattr(queue, "finish")  # noqa: B009  # as every release calls it
         if has_failed:
-            delay, counts = chooser.choice((0, 0, 1.5)), chooser.random() < 0.5
+            delay = chooser.choice((0, 0, 1.5))
+            counts = chooser.random() < 0.5
             back: Callable[[], Awaitable[bool]] = partial(finish, job, has_failed=True)
             if hasattr(queue, "put_back"):  # which clients of 0.2.0 have not
                 back = partial(queue.put_back, job, delay=delay, counts=counts)
@@ -161,7 +164,8 @@ class QueueWork(Work):
     def judge(cls, history: History) -> Iterator[Check]:
         yield linearizable(history, cls.path, QueueModel(), "21")
         yield judge_holders(history, cls.path, "21")
-        jobs, left = history.only(cls.path), {event.value for event in notes(history, cls.path, LEFT)}
+        jobs = history.only(cls.path)
+        left = {event.value for event in notes(history, cls.path, LEFT)}
         for event in notes(history, cls.path, COUNTED):
             breaches = [
                 f"25: {item} was put, and is neither done nor in the queue"

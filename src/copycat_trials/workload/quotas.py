@@ -13,7 +13,9 @@ from copycat_trials.workload.work import CALL_SECONDS, RETRY_SECONDS, Check, Sit
 ENTRIES_MAX = 5
 KEYS = [f"key {number}" for number in range(4 * ENTRIES_MAX)]
 BEYOND = f"quota of {ENTRIES_MAX} entries"
-SIZE, PUT_REFUSED, REMOVAL_REFUSED = "size", "put refused", "removal refused"
+SIZE = "size"
+PUT_REFUSED = "put refused"
+REMOVAL_REFUSED = "removal refused"
 
 TRIES = 3
 """One may fail with what was called beside it, if a connection was lost and all was sent again."""
@@ -93,7 +95,8 @@ USED_BYTES_MAX = BALLAST_BYTES + SLOTS * VALUE_BYTES + 500  # with what a snapsh
 ASK_SHARE = 0.15
 """Clients seldom ask for the usage, because that makes the leader count before its estimate reaches the quota."""
 
-OVERWRITE_REFUSED, USED = "overwrite refused", "used"
+OVERWRITE_REFUSED = "overwrite refused"
+USED = "used"
 
 
 class ByteQuotasWork(Work):

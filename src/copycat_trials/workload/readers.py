@@ -24,7 +24,9 @@ from copycat.testing.simulator.cluster import SimulatedCluster
 from copycat_trials.workload.rights import OPEN_PATH, open_guest
 from copycat_trials.workload.work import CALL_SECONDS, RETRY_SECONDS, Check, Site, Work, checked, notes
 
-SEEN, ACT, ASKED = "seen", "act", "asked for a backup"
+SEEN = "seen"
+ACT = "act"
+ASKED = "asked for a backup"
 PUBLISHED, HEARD, MISSED = "published", "heard", "missed"  # what was seen
 
 HIDING_SHARE, KEPT_SHARE, ASKING_SHARE = 0.5, 0.5, 0.2
@@ -64,7 +66,8 @@ class ReadersWork(Work):
         cluster = self.ground
         if not isinstance(cluster, SimulatedCluster):
             raise ConfigurationError("guests need certificates, which only a simulated cluster makes up")
-        guest, path = f"{name}-reader", f"{self.path}/{name}"
+        guest = f"{name}-reader"
+        path = f"{self.path}/{name}"
         news: DistributedTopic[int] = await self.create(client, path, DistributedTopic[int])
         while not cluster.releases.are_level():  # earlier ones did not tell listeners
             if self.site.is_over:
@@ -73,7 +76,8 @@ class ReadersWork(Work):
         access = client.access
         await self.insist(lambda: access.grant(guest, OPEN_PATH, Right.READ | Right.WRITE | Right.CREATE))
         await self.insist(lambda: access.grant(guest, path, Right.READ))
-        other, self._has_guests = await open_guest(cluster, name, guest), True
+        other = await open_guest(cluster, name, guest)
+        self._has_guests = True
         cluster.run_on(name, self._listen(guest, other, path))
         number = 0
 
@@ -165,7 +169,8 @@ def _holes(seen: Iterable[tuple[str, str, int]]) -> Iterator[str]:
 
 def _taken(acts: Iterable[tuple[int, str, str, list[Any]]]) -> Iterator[str]:
     """Yield the backups that guests were given without the right. acts: index, whose, what, and its arguments."""
-    is_on, may = False, set[str]()
+    is_on = False
+    may = set[str]()
     for index, who, act, arguments in acts:
         if act == Act.MODE:
             is_on = [*arguments] == [Mode.ON]

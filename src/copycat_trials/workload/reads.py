@@ -55,7 +55,8 @@ class ReadsWork(Work):
 
     async def use(self, name: str, client: Copycat, chooser: Random) -> None:
         ledger: Ledger = await self.create(client, self.path, Ledger)
-        listener, number = LedgerListener(self, name, ledger), 0
+        listener = LedgerListener(self, name, ledger)
+        number = 0
 
         async def append() -> None:
             nonlocal number
@@ -217,7 +218,8 @@ class Knowledge:
     def breaches(self, staleness: float) -> Iterator[str]:
         """Yield what was older than its level allows, or than what the client had seen."""
         for answer in self.answers:
-            told, shown = answer.told, answer.shown
+            told = answer.told
+            shown = answer.shown
             if answer.level is ConsistencyLevel.SERIALIZABLE:
                 if (age := self.age(answer)) > staleness:
                     yield f"13: {answer}, when more had been known for {age:.3f} s"

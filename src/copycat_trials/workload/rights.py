@@ -20,7 +20,9 @@ from copycat_trials.workload.ledger import Ledger
 from copycat_trials.workload.work import RETRY_SECONDS, Check, ClientGround, Site, Work, checked, notes
 
 PATH = "guarded"
-ACT, ENTRY, REFUSED = "act", "entry", "refused"
+ACT = "act"
+ENTRY = "entry"
+REFUSED = "refused"
 OPEN_PATH = "answered"
 """Where the simulation sees whether a client is answered: guests write there, too."""
 
@@ -53,7 +55,8 @@ class RightsWork(Work):
                 if self.site.is_over:
                     return
         ledger = await self.create(await open_guest(self.ground, name, guest), PATH, Ledger)
-        number, self._has_guests = 0, True
+        number = 0
+        self._has_guests = True
 
         async def append() -> None:
             nonlocal number
@@ -124,7 +127,8 @@ def may_write(acts: Sequence[tuple[int, str, Sequence[Any]]], guest: str, index:
 
     acts: from the log, each with its index, the act and its arguments.
     """
-    is_on, rights = False, 0
+    is_on = False
+    rights = 0
     for at, act, arguments in acts:
         if at >= index:
             break

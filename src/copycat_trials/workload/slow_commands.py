@@ -15,7 +15,8 @@ from copycat.testing.history import OK, History
 from copycat.testing.simulator.loop import Host
 from copycat_trials.workload.work import CALL_SECONDS, Check, Site, Work, checked
 
-WORK, COUNT = 1, 2
+WORK = 1
+COUNT = 2
 MILLISECONDS = (200, 1500)
 SHARE = 0.1  # of the calls that others make: each keeps all members busy
 BREATH_SECONDS = 2.0  # between two: a member that stands still again too soon may take itself for alone

@@ -30,7 +30,8 @@ class TopicWork(Work):
 
     async def use(self, name: str, client: Copycat, chooser: Random) -> None:
         topic: DistributedTopic[str] = await self.create(client, self.path, DistributedTopic[str])
-        callers, number = [self.recorder.caller(self.path) for _ in range(BURST_MAX)], 0
+        callers = [self.recorder.caller(self.path) for _ in range(BURST_MAX)]
+        number = 0
 
         async def act(count: int) -> None:
             nonlocal number
@@ -66,7 +67,8 @@ class TopicWork(Work):
 
     async def say_last(self, client: Copycat) -> None:
         topic: DistributedTopic[str] = await client.create(self.path, DistributedTopic[str])
-        caller, number = self.recorder.caller(self.path), 0
+        caller = self.recorder.caller(self.path)
+        number = 0
 
         async def publish_last() -> None:
             nonlocal number

@@ -16,8 +16,11 @@ from copycat.testing.history import FAIL, OK, History
 from copycat.transaction import Transaction
 from copycat_trials.workload.work import CALL_SECONDS, JUDGE, Check, Site, Work, checked, notes
 
-LEFT, RIGHT, NAMES = "transactions/left", "transactions/right", "transactions/names"
-SUM, THERE = "sum", "there"
+LEFT = "transactions/left"
+RIGHT = "transactions/right"
+NAMES = "transactions/names"
+SUM = "sum"
+THERE = "there"
 ACCOUNTS = 3  # in each map
 LOOK_SHARE = 0.3  # of transactions only read
 BURSTS = (1, 1, 3)
@@ -45,7 +48,8 @@ class TransactionsWork(Work):
             source, sink, amount = chooser.randrange(ACCOUNTS), chooser.randrange(ACCOUNTS), chooser.randrange(1, 100)
 
             async def run(t: Transaction) -> None:
-                here, there = t.use(left), t.use(right)
+                here = t.use(left)
+                there = t.use(right)
                 here.put(source, (await here.get(source) or 0) - amount)
                 there.put(sink, (await there.get(sink) or 0) + amount)
                 t.use(names).add(number)

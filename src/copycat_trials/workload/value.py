@@ -28,13 +28,15 @@ class ValueWork(Work):
         find_counter = self.each_era(client, COUNTER, DistributedAtomicValue[int])
         await find_value()
         await find_counter()
-        caller, calls = self.recorder.caller(), 0
+        caller = self.recorder.caller()
+        calls = 0
         seen: str | None = None
 
         async def act() -> None:
             nonlocal calls, seen
             calls += 1
-            new, action = f"{name}-{calls}", chooser.choice(("set", "get", "cas", "cas", "count"))
+            new = f"{name}-{calls}"
+            action = chooser.choice(("set", "get", "cas", "cas", "count"))
             if action == "count":
                 await count()
                 return

@@ -29,7 +29,8 @@ from copycat_trials.workload.work import (
     notes,
 )
 
-CHANGE, COPY = "change", "copy"
+CHANGE = "change"
+COPY = "copy"
 KEYS = 5
 BURSTS = (1, 1, 2, 4)
 LAST = "the last"  # key, of the last change that anybody waits for
@@ -61,7 +62,8 @@ class WatchWork(Work):
         async def call() -> None:
             nonlocal number
             number += 1
-            key, value = f"k{chooser.randrange(KEYS)}", f"{name}-{number}"
+            key = f"k{chooser.randrange(KEYS)}"
+            value = f"{name}-{number}"
             action = chooser.choice(("put", "put", "put", "remove", "clear", "ttl", "ephemeral"))
             if action == "remove":
                 await flags.remove(key, timeout=CALL_SECONDS)

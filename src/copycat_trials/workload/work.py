@@ -176,7 +176,8 @@ class Work:
 
     def each_era(self, client: Copycat, path: str, kind: Any) -> Callable[[], Awaitable[Any]]:
         """A function that gives the resource of the present era."""
-        current, found = "", None
+        current = ""
+        found = None
 
         async def handle() -> Any:
             nonlocal current, found
@@ -345,7 +346,8 @@ def is_of_clients(event: Event) -> bool:
 
 # -- who holds what ----------------------------------------------------------------------------------------------------
 
-GRANT, USE = "grant", "use"
+GRANT = "grant"
+USE = "use"
 
 
 class Held(Protocol):

@@ -20,13 +20,18 @@ from copycat.testing.history import History
 from copycat.transaction import Transaction
 from copycat_trials.workload.work import CALL_SECONDS, RETRY_SECONDS, Check, Site, Work, breaches_seen, checked, notes
 
-URGENT, USUAL, COUNTS = "workers/urgent", "workers/usual", "workers/counts"
+URGENT = "workers/urgent"
+USUAL = "workers/usual"
+COUNTS = "workers/counts"
 KEEP_SECONDS: Final = 3600.0  # longer than a simulation lasts
 CONCLUDE_SECONDS: Final = 60.0  # the longest session has ended by then
 RETRY: Final = Retry(attempts=3, pause=0.1, pause_max=1, blameless=(ConnectionError, CopycatError))
 OUTAGE_EVERY, OUTAGE_SECONDS = 10.0, 3.0  # of what the workers use, which is nothing of the cluster
 BAD: Final = "bad"  # begins items that no worker can do
-PUT, COUNTED, LEFT, HEARD = "put", "counted", "left", "heard"
+PUT = "put"
+COUNTED = "counted"
+LEFT = "left"
+HEARD = "heard"
 
 
 class WorkersWork(Work):
@@ -49,7 +54,8 @@ class WorkersWork(Work):
             nonlocal number
             number += 1
             item = f"{BAD if chooser.random() < 0.1 else 'good'}-{name}-{number}"
-            queue, delay = chooser.choice(queues), chooser.choice((0, 0, 1.5))
+            queue = chooser.choice(queues)
+            delay = chooser.choice((0, 0, 1.5))
             await self._put_once(partial(queue.put, item, delay=delay), item, is_unsure=chooser.random() < 0.3)
 
         async def count(t: Transaction, jobs: list[HeldItem[str]]) -> None:

@@ -88,7 +88,8 @@ class NextLedgerMachine(LedgerMachine, name="copycat.testing.ledger", version=2,
     later: list[str]
 
     def upgrade(self, version: int) -> None:
-        self.since, self.later = self._executor.index, []
+        self.since = self._executor.index
+        self.later = []
 
     def _append(self, commit: Commit, token: str) -> int:
         if self._executor.version >= 2:

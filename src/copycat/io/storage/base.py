@@ -378,7 +378,9 @@ class BaseLog:
         self._cache.clear()
         self.base = base
         self.last_index = self.durable_index = base.index
-        self.last_term, self.last_time, self.last_chain = base.term, base.time, base.chain
+        self.last_term = base.term
+        self.last_time = base.time
+        self.last_chain = base.chain
         self._floor = max(self._floor, base.index)
 
     def _remember(self, block: Block | Header, record: bytes) -> None:

@@ -156,7 +156,8 @@ def inspect_file(disk: Disk, path: str) -> Inspection:
     report = _snapshot(disk, path, None, found)
     if report is not None:
         found.snapshots.append(report)
-        found.first_index, found.last_index = report.index + 1, report.index
+        found.first_index = report.index + 1
+        found.last_index = report.index
     for damage in found.damages:
         damage.advice = "this file cannot be restored: take another backup, or use an older one"
     return found
@@ -291,7 +292,8 @@ def _look_at_segments(disk: Disk, directory: str, inventory: Inventory, found: I
         if stop is None and segment.path not in problems:
             _look_at_end(disk, report, found, problems)
     for name in disk.list(directory):
-        parsed, path = parse_segment_file_name("copycat", name), f"{directory}/{name}"
+        parsed = parse_segment_file_name("copycat", name)
+        path = f"{directory}/{name}"
         if parsed is not None and path not in in_force:
             hidden = Found(path=path, generation=parsed[0], first_index=parsed[1], header=None)
             report = _report(hidden, len(read_whole(disk, path)))
@@ -310,7 +312,8 @@ def _read_segment(disk: Disk, segment: Found, stop: int | None, problems: dict[s
             problems[segment.path] = "the segment header is not that of the file's name"
         except CorruptionError as error:
             problems[segment.path] = str(error).removeprefix(f"{segment.path}: ")
-        report.state, report.end = "damaged", 0
+        report.state = "damaged"
+        report.end = 0
         return report
     while stop is None or report.last_index < stop:
         try:
@@ -323,7 +326,9 @@ def _read_segment(disk: Disk, segment: Found, stop: int | None, problems: dict[s
             problems[segment.path] = f"block {header.first_index} does not follow index {report.last_index}"
             break
         report.records += 1
-        report.last_index, report.term, report.chain = header.last_index, header.term, header.chain
+        report.last_index = header.last_index
+        report.term = header.term
+        report.chain = header.chain
         report.end += header.record_bytes
     report.state = "damaged" if segment.path in problems else "written" if stop is None else "in force"
     return report
@@ -388,7 +393,8 @@ def _report(segment: Found, size: int) -> SegmentReport:
 
 def _judge(disk: Disk, inventory: Inventory, base: LogBase, problems: dict[str, str], found: Inspection) -> None:
     """Judge what the log and the newest sound snapshot make together, and what that means for each damage."""
-    start, last = [base], [base.index]
+    start = [base]
+    last = [base.index]
 
     def restart(at: LogBase) -> None:
         start[0], last[0] = at, at.index
@@ -401,14 +407,18 @@ def _judge(disk: Disk, inventory: Inventory, base: LogBase, problems: dict[str, 
         reading = read_log(disk, inventory, base, restart=restart, begin=lambda _segment: None, accept=accept)
     except CorruptionError as error:
         found.damages.append(Damage(path=found.where, offset=None, what=str(error), advice="see there"))
-        found.first_index, found.last_index, found.base = base.index + 1, base.index, base
+        found.first_index = base.index + 1
+        found.last_index = base.index
+        found.base = base
         return
     for header, _ in reading.tail.records:
         last[0] = header.last_index
     if reading.stands:
         found.base, found.first_index, found.last_index = start[0], start[0].index + 1, max(last[0], base.index)
     else:
-        found.base, found.first_index, found.last_index = base, base.index + 1, base.index
+        found.base = base
+        found.first_index = base.index + 1
+        found.last_index = base.index
     newest = inventory.view[-1].header if inventory.view else None
     carried = (newest.faulty_from or None) if newest is not None else None
     faults = [fault for fault in (reading.faulty_from, carried) if fault is not None]

@@ -101,7 +101,8 @@ class Place:
     def find(self, path: str) -> Iterator[tuple[str, int]]:
         """Find what to call the file at `path`, and the descriptor of the directory in which that is its name."""
         *folders, name = path[len(self._inside) :].split("/")
-        within, opened = self.descriptor, -1
+        within = self.descriptor
+        opened = -1
         try:
             for folder in folders:
                 inner = os.open(folder, _DIRECTORY | os.O_NOFOLLOW, dir_fd=within)
@@ -156,7 +157,9 @@ class Place:
 
         Harmless when repeated, and while it is in use. Raises: ConfigurationError; OSError.
         """
-        there, owner, wanted = os.fstat(self.descriptor), owner_in(self.descriptor), Owner(UNCHANGED, group, True)
+        there = os.fstat(self.descriptor)
+        owner = owner_in(self.descriptor)
+        wanted = Owner(UNCHANGED, group, True)
         if owner is not None and owner.is_group and owner.group != group:
             raise _not_for(
                 self.path, group, f"it is the directory of group {owner.group}. Name that, or use `chgrp -R`"
@@ -172,7 +175,9 @@ class Place:
 
     def close(self) -> None:
         """Close its descriptors. Harmless when repeated."""
-        descriptors, self.descriptor, self._data = (self.descriptor, self._data), -1, -1
+        descriptors = (self.descriptor, self._data)
+        self.descriptor = -1
+        self._data = -1
         for descriptor in descriptors:
             if descriptor >= 0:
                 forget(descriptor)
@@ -549,7 +554,8 @@ class PlaceLock:
             self._check_file()
 
     def _check_file(self) -> None:
-        said, file = self._said_there(), self._file
+        said = self._said_there()
+        file = self._file
         if said == self._text:
             self._looks += 1
         elif file is not None and said is not None and self._is_same_file(file, said):
@@ -685,7 +691,9 @@ def doubtful_file_system(path: str) -> str | None:
         mounts = MOUNTS.read_text(encoding="utf-8", errors="surrogateescape").splitlines()
     except OSError:
         return None
-    where, found, length = os.path.realpath(path), None, -1
+    where = os.path.realpath(path)
+    found = None
+    length = -1
     for mount in mounts:
         before, _, after = mount.partition(" - ")
         point = re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), before.split()[4])  # it may have spaces

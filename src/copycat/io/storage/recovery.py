@@ -161,7 +161,8 @@ def read_log(
     before is void and the log begins at another base. Raises: CorruptionError if both contradict each other.
     """
     view = inventory.view
-    hidden, aside = inventory.hidden, list[str]()
+    hidden = inventory.hidden
+    aside = list[str]()
     tail = Tail(synced_index=0, records=[], torn=b"", faulty_from=None)
     if not view or view[0].first_index > snapshot.index + 1:
         # Every log has a segment before it has a snapshot, so files are missing: segments, or a snapshot.
@@ -179,7 +180,8 @@ def read_log(
         reader = _Reader(disk, view[start:], snapshot, begin, accept)
         restart(reader.base)
         tail = reader.read()
-        fault, after = tail.faulty_from, start + reader.read_count
+        fault = tail.faulty_from
+        after = start + reader.read_count
         if fault is None or fault > snapshot.index:
             break
         if after == len(view) or view[after].first_index > snapshot.index + 1:
@@ -232,7 +234,8 @@ class _Reader:
 
     def goes_on_from_snapshot(self) -> bool:
         """Whether the history read has the snapshot's last block. Raises: CorruptionError if both contradict."""
-        snapshot, held = self._snapshot, self._held
+        snapshot = self._snapshot
+        held = self._held
         if self._segments[0].header is None:
             return False
         if snapshot.index == self.base.index:
@@ -267,13 +270,16 @@ def read_sealed(disk: Disk, segment: Found, position: Position, stop_index: int,
     """Read a segment that has a successor, up to `stop_index`; whether all of it was there and sound."""
     if not _continues(segment.header, position):
         return False
-    data, offset = read_whole(disk, segment.path), SEGMENT_HEADER_BYTES
+    data = read_whole(disk, segment.path)
+    offset = SEGMENT_HEADER_BYTES
     while position.last_index < stop_index:
         header = _next_record(data, offset, position)
         if header is None or header.last_index > stop_index:
             return False
         accept(header, offset, data[offset : offset + header.record_bytes])
-        position.last_index, position.term, position.chain = header.last_index, header.term, header.chain
+        position.last_index = header.last_index
+        position.term = header.term
+        position.chain = header.chain
         offset += header.record_bytes
     return True
 
@@ -285,13 +291,16 @@ def read_last(disk: Disk, segment: Found, position: Position, accept: Accept) ->
     """
     if segment.header is None or not _continues(segment.header, position):
         return Tail(synced_index=0, records=[], torn=b"", faulty_from=position.last_index + 1)
-    data, offset = read_whole(disk, segment.path), SEGMENT_HEADER_BYTES
+    data = read_whole(disk, segment.path)
+    offset = SEGMENT_HEADER_BYTES
     synced_index = segment.header.synced_index
     sound: list[tuple[Header, int]] = []
     while (header := _next_record(data, offset, position)) is not None:
         sound.append((header, offset))
         synced_index = max(synced_index, header.synced_index)
-        position.last_index, position.term, position.chain = header.last_index, header.term, header.chain
+        position.last_index = header.last_index
+        position.term = header.term
+        position.chain = header.chain
         offset += header.record_bytes
     rest = written_from(data, offset)
     synced_index = max(synced_index, highest_watermark(data, offset, offset + len(rest), position.last_index))

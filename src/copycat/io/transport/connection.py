@@ -60,7 +60,9 @@ third of its own delay."""
 DRAIN_TRIPS, DRAIN_SHARE = 10, 0.7
 """After so many round trips in a hurry, and PAUSE_SECONDS at least, one is made with so much of what fills the link."""
 
-BYTES_MIN, BYTES_FIRST, BYTES_MAX = 16 << 10, 64 << 10, 4 << 20
+BYTES_MIN = 16 << 10
+BYTES_FIRST = 64 << 10
+BYTES_MAX = 4 << 20
 
 MARK_BYTES, MARK_BYTES_MAX = 16 << 10, 64 << 10
 """A mark follows an eighth of what may be under way, within these bounds."""
@@ -144,14 +146,16 @@ class Window:
         each, written, under_way, since = marks.popleft()
         while each != number:
             each, written, under_way, since = marks.popleft()
-        self.heard, self._echoed_at = written, now
+        self.heard = written
+        self._echoed_at = now
         self.round_trip = took = max(now - since, 1e-6)
         if took < (1 + DRAIN_SHARE) / 2 * self._alone:
             self._drain_at = now  # the link may be shorter still
         if under_way < 2 * MARK_BYTES or took < self._alone:
             self._alone = took
         if self.is_passed:
-            self.is_passed, self._hurried_until = False, now + PAUSE_SECONDS
+            self.is_passed = False
+            self._hurried_until = now + PAUSE_SECONDS
         is_hurried = now < self._hurried_until
         delay = min(max(HURRIED_DELAY_SECONDS, self._alone / 3), DELAY_SECONDS) if is_hurried else DELAY_SECONDS
         allowed = self._alone + delay
@@ -416,7 +420,8 @@ class FramedConnection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self.is_closed:
             return
-        group, size = self._group, len(data)
+        group = self._group
+        size = len(data)
         group.bytes_in += size
         self.received_bytes += size
         try:
@@ -433,7 +438,8 @@ class FramedConnection(asyncio.Protocol):
             self.hand_over(frames)
 
     def _take_marks(self) -> None:
-        decoder, window = self.decoder, self.window
+        decoder = self.decoder
+        window = self.window
         marks, decoder.marks = decoder.marks, []
         echoes, decoder.echoes = decoder.echoes, []
         if marks and self._transport is not None:
@@ -448,7 +454,8 @@ class FramedConnection(asyncio.Protocol):
             self._look_for_room()
 
     def pause_writing(self) -> None:
-        self._is_full, self.writable = True, False
+        self._is_full = True
+        self.writable = False
 
     def resume_writing(self) -> None:
         self._is_full = False
@@ -529,7 +536,8 @@ class FramedConnection(asyncio.Protocol):
             self._deliver(self, frames[1:])
 
     def _on_answer(self, frames: list[bytes]) -> None:
-        status, body = frames[0][:1], frames[0][1:]
+        status = frames[0][:1]
+        body = frames[0][1:]
         if status == REFUSED:
             self._end(refusal(body.decode(errors="replace")))
             return
@@ -633,7 +641,8 @@ class FramedConnection(asyncio.Protocol):
 def describe_peer(name: object) -> str:
     """A socket's peer name as host:port, IPv6 in brackets."""
     if isinstance(name, tuple) and len(name) >= 2:
-        host, port = str(name[0]), name[1]
+        host = str(name[0])
+        port = name[1]
         return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
     return str(name) if name else "unknown"
 
@@ -706,9 +715,12 @@ class FairQueue:
         self._connection = connection
         self._in_parts: FramedConnection | None = None
         self._window: Window | None = None
-        self._share, self._whole_bytes, self._ahead_max = SHARE_BYTES, inf, AHEAD_BYTES_MAX
+        self._share = SHARE_BYTES
+        self._whole_bytes = inf
+        self._ahead_max = AHEAD_BYTES_MAX
         if isinstance(connection, FramedConnection) and connection.window is not None:
-            self._in_parts, self._window = connection, connection.window
+            self._in_parts = connection
+            self._window = connection.window
             self._share = self._whole_bytes = self._ahead_max = WHOLE_BYTES
         self.together = min(together, self._share)
         self._begun: SenderLine | None = None  # whose first frame is leaving in parts
@@ -725,7 +737,8 @@ class FairQueue:
 
     def send(self, sender: Hashable, frames: list[bytes]) -> None:
         """Send these frames, in order, after those this sender has sent before."""
-        connection, size = self._connection, sum(map(len, frames))
+        connection = self._connection
+        size = sum(map(len, frames))
         line = self.lines.get(sender)
         if line is None:
             if self.lines and size <= AHEAD_BYTES and self._window is not None:
@@ -749,7 +762,8 @@ class FairQueue:
 
     def send_waiting(self) -> None:
         """Send what waits, as far as there is room."""
-        connection, lines = self._connection, self.lines
+        connection = self._connection
+        lines = self.lines
         if connection.writable:
             self._ahead.clear()
         while lines and connection.writable:
@@ -774,7 +788,8 @@ class FairQueue:
         return leaving
 
     def _send_part(self, connection: FramedConnection, line: SenderLine) -> None:
-        frame, start = line.frames[0], line.sent
+        frame = line.frames[0]
+        start = line.sent
         line.sent = end = min(start + PART_BYTES, len(frame))
         self._begun = line
         if end == len(frame):

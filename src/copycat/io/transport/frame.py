@@ -75,7 +75,8 @@ def encode_frames(payloads: list[bytes]) -> bytes:
     """All frames in order, joined once, ready for a single write."""
     if len(payloads) == 1:
         return encode_frame(payloads[0])
-    pack, crc32 = HEADER.pack, zlib.crc32
+    pack = HEADER.pack
+    crc32 = zlib.crc32
     parts: list[bytes] = []
     append = parts.append
     for payload in payloads:
@@ -166,7 +167,8 @@ class FrameDecoder:
                 return []
         size = len(data)
         limit = self._max_frame if self._greeted else min(self._max_frame, MAX_GREETING)
-        unpack_from, crc32 = HEADER.unpack_from, zlib.crc32
+        unpack_from = HEADER.unpack_from
+        crc32 = zlib.crc32
         needed = HEADER_SIZE
         append = frames.append
         while size - offset >= HEADER_SIZE:
@@ -216,7 +218,8 @@ class FrameDecoder:
         """A part came of the frame that comes in parts."""
         if zlib.crc32(part) != checksum:
             raise ProtocolError(f"sent a part of {len(part)} bytes whose checksum does not match")
-        begun, limit = self._begun, self._max_frame
+        begun = self._begun
+        limit = self._max_frame
         self._begun_size += len(part)
         if self._begun_size <= limit:
             begun += part
@@ -228,7 +231,8 @@ class FrameDecoder:
         if is_last:
             frames.append(bytes(begun) if self._begun_size <= limit else self._instead(bytes(begun), self._begun_size))
         if is_last or not part:
-            self._begun, self._begun_size = bytearray(), 0
+            self._begun = bytearray()
+            self._begun_size = 0
 
     def _instead(self, head: bytes, size: int) -> bytes:
         """Make what to hand over in the place of a frame that is too large. Raises ProtocolError."""

@@ -171,7 +171,8 @@ class Pipe(asyncio.Transport):
         self._protocol = protocol
         self._closing = False
         self._lost = False
-        self._high, self._low = 64 * 1024, 16 * 1024
+        self._high = 64 * 1024
+        self._low = 16 * 1024
         self._in_flight = 0  # bytes written here that the other side has not taken
         self._writing_paused = False
         self._reading_paused = False

@@ -198,7 +198,8 @@ class TcpTransport(GroupedTransport, Buildable):
             _log.warning("listening on %s for callers without TLS, too", address, extra={"address": str(address)})
         elif self._is_open_to_all(address):
             _log.warning("listening on %s without TLS", address, extra={"address": str(address)})
-        loop, limit = asyncio.get_running_loop(), connections_within(self._limits.max_connections)
+        loop = asyncio.get_running_loop()
+        limit = connections_within(self._limits.max_connections)
         make_connection: Callable[[], asyncio.Protocol]
         if (context := self._tls_of_callers()) is None:
             group = listening_group(self._limits)
@@ -385,7 +386,8 @@ class _Dial:
                 connection = await side_by_side(ways, discard=FramedConnection.abandon)
         except TimeoutError:
             self._reasons[f"no answer within {self._timeout:g} s"] = None
-            self._is_refused, connection = False, None
+            self._is_refused = False
+            connection = None
         if connection is None:
             raise DialError(self._address, ", ".join(self._reasons), refused=self._is_refused)
         return connection

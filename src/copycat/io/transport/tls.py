@@ -32,7 +32,9 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-KEY_FILE, CERTIFICATE_FILE, AUTHORITY_FILE = "tls.key", "tls.crt", "ca.crt"
+KEY_FILE = "tls.key"
+CERTIFICATE_FILE = "tls.crt"
+AUTHORITY_FILE = "ca.crt"
 OF_MEMBERS: Final = "a key, its own certificate, and that of the CA"
 LOOK_SECONDS: Final = 60.0
 
@@ -178,7 +180,8 @@ class Contexts(Struct, frozen=True, kw_only=True):
         """Advise what to do, when the own certificate ends soon."""
         if self.ends_at is None or self.principal is None or not ends_soon(self.ends_at, now_ms):
             return None
-        role, name = self.principal.role.value, self.principal.name
+        role = self.principal.role.value
+        name = self.principal.name
         return (
             f"the certificate of {role} {name} ends on {self.last_day}: renew it where ca.key is, with "
             f"copycat certificates --{role}s {name} --renew"
@@ -276,7 +279,8 @@ def _read_again(path: Path, before: Contexts | None) -> Contexts:
 
 def read(path: Path) -> Contexts:
     """Read a PEM file or a directory. Raises ConfigurationError, saying what is wrong with it."""
-    dialling, listening = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    dialling = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    listening = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     dialling.check_hostname = False
     listening.verify_mode = ssl.CERT_OPTIONAL  # who has none is refused in words
     listening.num_tickets = 0  # no caller resumes
@@ -347,7 +351,8 @@ def _end_of_shown(listening: ssl.SSLContext) -> int | None:
     cannot be told. It is trusted here, wherever it was made: Python describes no others.
     """
     dialling = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    dialling.check_hostname, dialling.verify_mode = False, ssl.CERT_NONE
+    dialling.check_hostname = False
+    dialling.verify_mode = ssl.CERT_NONE
     shown = _reach(dialling, listening)[0].getpeercert(binary_form=True)
     dialling.verify_mode = ssl.CERT_REQUIRED
     dialling.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN | NO_CHECK_TIME
@@ -361,7 +366,8 @@ def _end_of_shown(listening: ssl.SSLContext) -> int | None:
 
 def _reach(dialling: ssl.SSLContext, listening: ssl.SSLContext) -> tuple[ssl.SSLObject, ssl.SSLObject]:
     """A caller that has been shown the certificate, and its listener, in memory. Raises ssl.SSLError."""
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
     server = listening.wrap_bio(to_server, to_client, server_side=True)
     client = dialling.wrap_bio(to_client, to_server)
     for side in (client, server, client):
@@ -394,7 +400,8 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         self._is_named = is_named
         self.below: asyncio.Transport
         self._tls: ssl.SSLObject | None = None
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self._receive: Callable[[bytes], object] = self._shake  # what is done with bytes at this stage
 
     # What the connection above calls
@@ -457,7 +464,8 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
     def decrypt(self, data: bytes) -> bytes:
         """Return what has arrived whole with these bytes."""
         self._incoming.write(data)
-        read, parts = cast(ssl.SSLObject, self._tls).read, []
+        read = cast(ssl.SSLObject, self._tls).read
+        parts = []
         with suppress(ssl.SSLWantReadError):
             while self._incoming.pending and (part := read(RECORD_BYTES)):  # none: the other side has said goodbye
                 parts.append(part)
@@ -514,7 +522,8 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
 
     def _read(self) -> None:
         """Hand up what has arrived whole, together."""
-        read, incoming = cast(ssl.SSLObject, self._tls).read, self._incoming
+        read = cast(ssl.SSLObject, self._tls).read
+        incoming = self._incoming
         parts = []
         try:
             while incoming.pending:

@@ -117,7 +117,8 @@ class _Fetcher(Struct):
     async def run(self) -> Backup:
         BackupFile(self.disk, self.path, force=self.force)  # raises now if the file cannot be written
         loop = asyncio.get_running_loop()
-        deadline, beginnings = loop.time() + self.timeout, 0
+        deadline = loop.time() + self.timeout
+        beginnings = 0
         while True:
             refusal: AuthenticationError | None = None  # of this round
             asked = set[str]()  # in this round

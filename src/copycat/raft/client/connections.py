@@ -60,8 +60,11 @@ _NUMBER = struct_Struct("<Q")
 ChannelHandler = Callable[[list[bytes]], object]
 """Takes the frames that arrived together on a channel."""
 
-_KEEP_ALIVE, _REGISTER, _UNREGISTER = int(Tag.KEEP_ALIVE), int(Tag.REGISTER), int(Tag.UNREGISTER)
-_LEADER, _KEPT = bytes([Tag.LEADER]), bytes([Tag.KEPT])
+_KEEP_ALIVE = int(Tag.KEEP_ALIVE)
+_REGISTER = int(Tag.REGISTER)
+_UNREGISTER = int(Tag.UNREGISTER)
+_LEADER = bytes([Tag.LEADER])
+_KEPT = bytes([Tag.KEPT])
 _NOTED = frozenset({_LEADER, bytes([Tag.REGISTERED])})
 _ONE_KEPT = HEADER_KEPT.pack(Tag.KEPT, 1)
 _ONE_KEPT_SIZE = HEADER_KEPT.size + KEPT_SESSION.size
@@ -188,7 +191,8 @@ class SharedConnection:
         connection = self.connection
         if not isinstance(connection, FramedConnection):
             return Carried()
-        received, is_receiving = connection.received_bytes, connection.is_receiving
+        received = connection.received_bytes
+        is_receiving = connection.is_receiving
         if (window := connection.window) is None:  # an earlier release tells only what has not left yet
             return Carried(received, -connection.buffered_bytes, is_receiving, connection.buffered_bytes > 0)
         return Carried(received, window.heard, is_receiving, window.is_awaited, window.round_trip)
@@ -243,7 +247,9 @@ class SharedConnection:
 
     def send(self, channel: Channel, frames: list[bytes]) -> None:
         """Send a channel's frames, and remember which sessions and registrations belong to this channel."""
-        connection, queue, first = self.connection, self.queue, frames[0]
+        connection = self.connection
+        queue = self.queue
+        first = frames[0]
         if self._kept:
             self._send_kept()  # what a client sends does not overtake what it sent before
         if first[0] == _KEEP_ALIVE:  # what a session begins with on any connection
@@ -543,7 +549,8 @@ class Heartbeat:
         if is_silent:
             self._close_tap()
             connection.ask()
-        self._received, self._is_asked = connection.received_bytes, is_silent
+        self._received = connection.received_bytes
+        self._is_asked = is_silent
         seconds = ANSWER_SECONDS + connection.round_trip if is_silent else SILENT_SECONDS
         self._timer = asyncio.get_running_loop().call_later(seconds, self._look)
 

@@ -351,7 +351,8 @@ def _error_of(failure: OperationFailure, what: str, is_command: bool) -> Copycat
             f"applied or not: the results of several calls were too large: {failure.message}; await them one by one"
         )
         return TooLargeError(message, outcome=Outcome.UNKNOWN)
-    refusal, outcome = REFUSALS.get(failure.kind), failure.outcome
+    refusal = REFUSALS.get(failure.kind)
+    outcome = failure.outcome
     if outcome is Outcome.UNKNOWN:  # an earlier release answers, or wrote the log by then
         if refusal is None and failure.kind != UNKNOWN_OPERATION:
             outcome = Outcome.APPLIED  # no refusal has this name
@@ -433,7 +434,8 @@ class EventInbox:
         batches = [batch for batch in decode_events(frame) if batch[0] > self.index]
         if batches:
             del batches[0][1 : 1 + self._begun]
-            self.index, self._begun = batches[-1][0], 0
+            self.index = batches[-1][0]
+            self._begun = 0
         return batches
 
     def _next_part(self, frame: bytes) -> list[list[Any]]:
@@ -448,7 +450,8 @@ class EventInbox:
             return []
         self._begun += len(new)
         if is_last:
-            self.index, self._begun = index, 0
+            self.index = index
+            self._begun = 0
         return [[index, *new]]
 
     @property
@@ -565,7 +568,8 @@ class Queries:
         """The frames to send now. A query leaves only after the commands called before it."""
         if now >= self.retry_at:
             self.to_send += self._later
-            self._later, self.retry_at = [], inf
+            self._later = []
+            self.retry_at = inf
         if not self.to_send:
             return []
         groups, self.to_send, self._growing = self.to_send, [], None
@@ -682,7 +686,8 @@ class Queries:
         """Everything unanswered is to be sent again: it may be lost."""
         self._asked.clear()
         self.to_send = [group for group in self.groups if group.answer is None]
-        self._later, self.retry_at = [], inf
+        self._later = []
+        self.retry_at = inf
 
     def forget_sequences(self) -> None:
         """The session ended: its commands are no longer something to wait for."""

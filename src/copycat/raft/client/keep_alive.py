@@ -50,7 +50,8 @@ class KeepAlive:
 
     def sent(self, now: float) -> int:
         """A keep-alive leaves; returns its stamp, which the answer repeats."""
-        self.sent_at, self.events_since = now, inf
+        self.sent_at = now
+        self.events_since = inf
         self.is_waiting = True
         self._work_out()
         return max(0, int(now * 1e6))

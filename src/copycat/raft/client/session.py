@@ -284,16 +284,20 @@ class ClientSession:
         """The batches to send now, in order, as long as no server has asked for patience."""
         frames: list[bytes] = []
         while self._operations and self._in_flight_bytes < IN_FLIGHT_BYTES_MAX:
-            operations, tokens, first = self._operations, self._tokens, self.last_sent + 1
+            operations = self._operations
+            tokens = self._tokens
+            first = self.last_sent + 1
             room = min(self.ack + SESSION_WINDOW - self.last_sent, self._count_max)
             if self.obstacle:  # one command tries whether the leader still refuses
                 room = min(room, 0 if self._in_flight else 1)
             if room <= 0:
                 break
             count = 1 if len(operations) == 1 else count_that_fits(operations, room, self._bytes_max)
-            self._operations, self._tokens = operations[count:], tokens[count:]
+            self._operations = operations[count:]
+            self._tokens = tokens[count:]
             if self._tokens:
-                operations, tokens = operations[:count], tokens[:count]
+                operations = operations[:count]
+                tokens = tokens[:count]
             frame = HEADER_BATCH.pack(_BATCH, self.id, first, self.ack, count) + join_array(operations)
             self.last_sent += count
             self._in_flight.append(Batch(first, self.last_sent, frame, tokens, now))
@@ -334,7 +338,8 @@ class ClientSession:
         self._outbox = [*first, *(batch.send_again() for batch in self._in_flight if batch.results is None), *last]
 
     def _send_all_again(self, now: float) -> None:
-        self._retry_at, self._resend_from = inf, 0
+        self._retry_at = inf
+        self._resend_from = 0
         if not self.id:
             self._outbox = [] if self.is_leaving else [self._register()]
             return
@@ -374,7 +379,8 @@ class ClientSession:
         _, nonce, session, secret, timeout_ms = unpack(HEADER_REGISTERED, frame)
         if self.id or nonce != self._nonce:
             return []
-        self.id, self._secret = session, secret
+        self.id = session
+        self._secret = secret
         self.keep_alive.granted(timeout_ms / 1000)
         self.keep_alive.confirm(self._registering_at)
         self.is_bound = True
@@ -406,9 +412,11 @@ class ClientSession:
         results = decode_results(frame[HEADER_RESULTS.size :])
         if first != batch.first or not count == len(results) == len(batch.tokens):
             self._add_part(batch, first, count, results)
-            index, event_index = max(index, batch.index), max(event_index, batch.event_index)
+            index = max(index, batch.index)
+            event_index = max(event_index, batch.event_index)
             results = batch.whole()
-        batch.index, batch.event_index = index, event_index
+        batch.index = index
+        batch.event_index = event_index
         if not results:
             return []
         batch.results = results
@@ -441,7 +449,9 @@ class ClientSession:
         Each waits for the events that came before it (protocol §6).
         """
         released: list[SessionReport] = []
-        in_flight, events, obstacle = self._in_flight, self.events, self.obstacle
+        in_flight = self._in_flight
+        events = self.events
+        obstacle = self.obstacle
         while in_flight and (results := (batch := in_flight[0]).results) is not None:
             if batch.event_index > events.index and events.wait_for(batch.event_index, now):
                 break
@@ -487,7 +497,8 @@ class ClientSession:
         _, session, sequence, number = unpack(HEADER_REJECTED, frame)
         if session != self.id or sequence <= self.ack:
             return []
-        reason, detail = _reason(number), _detail(frame, HEADER_REJECTED.size)
+        reason = _reason(number)
+        detail = _detail(frame, HEADER_REJECTED.size)
         if reason is Reason.NO_LEADER:
             self.suspend()
         elif reason is Reason.UNKNOWN_SESSION:
@@ -598,7 +609,8 @@ class ClientSession:
 
     def _on_query_refused(self, frame: bytes, now: float) -> list[SessionReport]:
         _, request, number = unpack(HEADER_QUERY_REFUSED, frame)
-        reason, detail = _reason(number), _detail(frame, HEADER_QUERY_REFUSED.size)
+        reason = _reason(number)
+        detail = _detail(frame, HEADER_QUERY_REFUSED.size)
         if not self.queries.has_asked(request):
             return []
         if reason is Reason.UNKNOWN_SESSION:
@@ -647,7 +659,8 @@ class ClientSession:
 
     def _start_anew(self) -> None:
         self.id = self.ack = self.last_sent = self._resend_from = 0
-        self.is_bound, self.obstacle = False, ""
+        self.is_bound = False
+        self.obstacle = ""
         self._secret, self._nonce = b"", self._new_nonce(NONCE_BYTES)
         self._floor = self.floor
         self.keep_alive, self.events = KeepAlive(self._timeout_ms / 1000), EventInbox()

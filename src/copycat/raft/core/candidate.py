@@ -54,7 +54,8 @@ def elect(raft: Raft, *, transfer: bool = False) -> None:
 
 def ask(raft: Raft, role: Candidate, member: str) -> None:
     """Ask one member: in a poll for its opinion, otherwise for its vote."""
-    last_index, last_term = raft.log.last_index, raft.log.last_term
+    last_index = raft.log.last_index
+    last_term = raft.log.last_term
     if role.polling:
         raft.send(member, PollRequest(term=raft.term + 1, last_index=last_index, last_term=last_term))
     else:

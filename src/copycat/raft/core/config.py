@@ -43,7 +43,8 @@ class RaftConfig:
     freshness_ms: int = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
-        timeout, heartbeat = self.election_timeout_ms, self.heartbeat_ms
+        timeout = self.election_timeout_ms
+        heartbeat = self.heartbeat_ms
         lease = self.lease_ms or min(max(timeout // 2, heartbeat * 5 // 2), timeout - 1)
         object.__setattr__(self, "lease_ms", lease)
         object.__setattr__(self, "heartbeat_ms", heartbeat or min(timeout // 5, lease * 2 // 5))

@@ -19,10 +19,14 @@ class LogView:
     __slots__ = ("_chains", "_firsts", "_sizes", "_terms", "base_chain", "base_index", "base_term", "last_index")
 
     def __init__(self, base_index: int = 0, base_term: int = 0, base_chain: int = 0) -> None:
-        self.base_index, self.base_term, self.base_chain = base_index, base_term, base_chain
+        self.base_index = base_index
+        self.base_term = base_term
+        self.base_chain = base_chain
         self.last_index = base_index
-        self._firsts, self._terms = array("Q"), array("Q")
-        self._chains, self._sizes = array("I"), array("I")
+        self._firsts = array("Q")
+        self._terms = array("Q")
+        self._chains = array("I")
+        self._sizes = array("I")
 
     @property
     def last_term(self) -> int:
@@ -56,19 +60,24 @@ class LogView:
 
     def discard_to(self, index: int) -> None:
         """Forget the blocks up to `index`, which must end one: it is the base from now on."""
-        term, chain = self.term_at(index), self.chain_at(index)
+        term = self.term_at(index)
+        chain = self.chain_at(index)
         if term is None or chain is None:
             raise InvariantError(f"a log is discarded up to the end of a block, which {index} is not")
         gone = bisect_right(self._firsts, index)
         for column in (self._firsts, self._terms, self._chains, self._sizes):
             del column[:gone]
-        self.base_index, self.base_term, self.base_chain = index, term, chain
+        self.base_index = index
+        self.base_term = term
+        self.base_chain = chain
 
     def reset(self, index: int, term: int, chain: int) -> None:
         """Forget every block: the log begins after `index`, the last entry of a snapshot."""
         for column in (self._firsts, self._terms, self._chains, self._sizes):
             del column[:]
-        self.base_index, self.base_term, self.base_chain = index, term, chain
+        self.base_index = index
+        self.base_term = term
+        self.base_chain = chain
         self.last_index = index
 
     def term_at(self, index: int) -> int | None:
@@ -117,7 +126,8 @@ class LogView:
 
     def run(self, first_index: int, size_max: int) -> tuple[int, int]:
         """The last index and the bytes of a run of whole blocks from `first_index`, one block at least."""
-        firsts, sizes = self._firsts, self._sizes
+        firsts = self._firsts
+        sizes = self._sizes
         if firsts and firsts[-1] == first_index:  # as nearly always
             return self.last_index, sizes[-1]
         block = bisect_right(firsts, first_index) - 1

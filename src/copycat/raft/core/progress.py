@@ -203,7 +203,8 @@ class Progress(Struct, kw_only=True):
 
     def probe(self, next_index: int) -> None:
         """Go back to one request at a time from `next_index`, never to or below what is known to match."""
-        self.probing, self.probe_sent = True, False
+        self.probing = True
+        self.probe_sent = False
         self.next_index = max(next_index, self.match_index + 1)
         self.inflight.clear()
         self.inflight_bytes = 0
@@ -214,7 +215,8 @@ class Progress(Struct, kw_only=True):
 
 def to_be_told(raft: Raft, role: Leader) -> list[str]:
     """The members for which there is something."""
-    last, notice = raft.log.last_index, raft.now >= role.notice_ms
+    last = raft.log.last_index
+    notice = raft.now >= role.notice_ms
     return [
         member
         for member, progress in role.members.items()
@@ -244,7 +246,9 @@ def replicate(raft: Raft, role: Leader, member: str, *, confirm: bool, due: bool
 
     is_fresh: whether this leader is in contact with a majority; else what it says is no news.
     """
-    progress, config, log = role.members[member], raft.config, raft.log
+    progress = role.members[member]
+    config = raft.config
+    log = raft.log
     room = progress.room_bytes(config)
     if progress.probing and due and 2 * progress.flow.under_way < progress.flow.window:
         progress.probe(progress.next_index)  # the last probe has arrived, or is lost

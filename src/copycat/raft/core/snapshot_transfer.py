@@ -131,10 +131,13 @@ class OutgoingSnapshot(Struct, kw_only=True):
             if offset and offset >= self.offset:
                 self.pace.pieces_max = 1
             self.flights.clear()
-            serial, self.next_offset = self.serial, offset
+            serial = self.serial
+            self.next_offset = offset
             self.tries += 1
         if offset > self.reached:
-            self.reached, self.moved_ms, self.tries = offset, now_ms, 0
+            self.reached = offset
+            self.moved_ms = now_ms
+            self.tries = 0
         self.answered, self.offset, self.next_offset = serial, offset, max(offset, self.next_offset)
 
     def interrupt(self) -> None:
@@ -296,7 +299,8 @@ def on_install(raft: Raft, role: Follower, member: str, request: Install) -> Non
         refuse(raft, member, request)
         return
     raft.follow(member)
-    snapshot, reception = request.snapshot, role.reception
+    snapshot = request.snapshot
+    reception = role.reception
     if snapshot.index <= raft.commit_index:
         _answer(raft, member, snapshot.index, request.serial, snapshot.size)
     elif reception is None or (reception.snapshot, reception.term) != (snapshot, raft.term):
@@ -336,7 +340,8 @@ def on_chunk_stored(raft: Raft, role: Follower, event: ChunkStored) -> None:
     reception = role.reception
     if reception is None or reception.snapshot != event.snapshot or not reception.is_storing:
         return
-    reception.offset, reception.is_storing = event.offset, False
+    reception.offset = event.offset
+    reception.is_storing = False
     waiting = reception.waiting
     while waiting and not reception.is_next(waiting[0]):
         reception.serial = max(reception.serial, waiting.popleft().serial)
@@ -358,7 +363,8 @@ def on_snapshot_received(raft: Raft, role: Follower, event: SnapshotReceived) ->
 
     This holds whichever member leads by now. This one refuses snapshots older than its own, and the leader's may be.
     """
-    reception, snapshot = role.reception, event.snapshot
+    reception = role.reception
+    snapshot = event.snapshot
     if snapshot.index > raft.commit_index:
         log = raft.log
         if (log.term_at(snapshot.index), log.chain_at(snapshot.index)) == (snapshot.term, snapshot.chain):
@@ -366,7 +372,8 @@ def on_snapshot_received(raft: Raft, role: Follower, event: SnapshotReceived) ->
             raft.commit(snapshot.index)
         else:
             raft.install_snapshot(snapshot, event.membership, event.state)
-            role.verified_index, role.told_match = snapshot.index, 0
+            role.verified_index = snapshot.index
+            role.told_match = 0
     if reception is None or reception.snapshot != snapshot:
         return
     role.reception = None

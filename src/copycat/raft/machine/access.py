@@ -92,7 +92,8 @@ class UserRights(Struct, eq=False):
     def at(self, path: str) -> int:
         """All rights that hold at the path. That to read metrics holds at none: it must not show what is there."""
         grants = self.grants
-        found, end = grants.get("", 0) | grants.get(path, 0), path.find("/")
+        found = grants.get("", 0) | grants.get(path, 0)
+        end = path.find("/")
         while end >= 0:
             found |= grants.get(path[:end], 0)
             end = path.find("/", end + 1)
@@ -454,7 +455,8 @@ class AccessMachine(StateMachine, name="copycat.access"):
         self.etcd_stays_closed = False
 
     def _revoke_certificate(self, user: str, serial: str) -> None:
-        name, serial = _checked_name(user), _checked_serial(serial)
+        name = _checked_name(user)
+        serial = _checked_serial(serial)
         others = [each for each in self.revoked_for(serial) if each != name]
         if others and self._has(Level.REVOCATIONS_KEPT):
             self.revoked_earlier = {**self.revoked_earlier, serial: others}
@@ -526,7 +528,8 @@ class AccessMachine(StateMachine, name="copycat.access"):
         """Mode, grants, revoked certificates, acts, quotas, whether etcd stays closed, and earlier revocations of the
         same numbers: the last three only as far as needed; then rows of sessions: id, whose, certificate, whether left.
         """
-        owners, left = self.owners.copy(), self.left.copy()
+        owners = self.owners.copy()
+        left = self.left.copy()
         rows = ((session_id, *owner, session_id in left) for session_id, owner in owners.items())
         parts = iter(lambda: [each for row in islice(rows, _PART_COUNT) for each in row], [])
         quotas = self._show_quotas()["quotas"]

@@ -336,7 +336,8 @@ class EventQueue:
         self.ack = max(self.ack, min(index, self.index))
         end = self._position_after(self.ack)
         for batch in islice(self._batches, end):
-            count, size = len(batch.events), batch.size
+            count = len(batch.events)
+            size = batch.size
             self.count -= count if count < self._count_share else self._count_share
             self.size -= size if size < self._size_share else self._size_share
         del self._batches[:end]

@@ -33,7 +33,8 @@ class SingleMachine:
         self, session: ServerSession, first_index: int, operations: list[list[Any]], *, alike: bool
     ) -> list[Any]:
         """The results of a batch of commands."""
-        host, context = self._host, self._context
+        host = self._host
+        context = self._context
         results: list[Any] = []
         if alike and operations[0][0] == TARGET:
             context.index = first_index
@@ -82,7 +83,8 @@ class SingleMachine:
 
     def query(self, session: ServerSession | None, operations: list[list[Any]], *, alike: bool) -> list[Any]:
         """The results of a batch of queries."""
-        host, context = self._host, self._context
+        host = self._host
+        context = self._context
         results: list[Any] = []
         if alike and operations[0][0] == TARGET:
             commit = Commit(context.index, context.wall_ms, session or NO_SESSION, operations[0][1])

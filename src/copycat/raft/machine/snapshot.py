@@ -112,7 +112,8 @@ def is_exact(executor: LogExecutor) -> bool:
     That is always so at the newest levels. Before version 5 of the queue it is not while expired items wait for their
     timers, which fire with the next blocks.
     """
-    context, hosts = executor.context, executor.machines.hosts
+    context = executor.context
+    hosts = executor.machines.hosts
     late = context.timers.targets_due(context.time) & hosts.keys()
     return all(hosts[target].machine._is_snapshot_exact() for target in late)
 
@@ -125,7 +126,9 @@ def compares_without_defaults(executor: LogExecutor) -> bool:
 def _sections(
     executor: LogExecutor, view: Callable[[MachineHost], Steps[Iterator[list[Any]]]]
 ) -> Steps[Iterator[SectionView]]:
-    context, machines, hosts = executor.context, executor.machines, executor.hosts
+    context = executor.context
+    machines = executor.machines
+    hosts = executor.hosts
     check(not context.applying and not context.overflowing, "a snapshot is taken between two blocks")
     sessions = list[_SessionView]()
     for session in executor.sessions:
@@ -134,7 +137,8 @@ def _sections(
     copies = Copies()
     timers, dues = context.timers.view(copies)
     yield from copies.make()
-    targets, looks = list(hosts), Looks(hosts, view)
+    targets = list(hosts)
+    looks = Looks(hosts, view)
     for target in dict.fromkeys([targets[0], *context.own, ACCESS_TARGET]):
         host = hosts.get(target)
         if host is not None and (target == targets[0] or not host.is_small):
@@ -235,7 +239,8 @@ _SessionView = tuple[list[Any], list[Results], list[EventBatch]]
 
 
 def _session_view(session: ServerSession) -> _SessionView:
-    runs, queue = list(session.runs), session.events
+    runs = list(session.runs)
+    queue = session.events
     batches = [] if queue is None else queue.waiting()
     fields = [
         session.id,
@@ -272,7 +277,8 @@ def _timer_records(
     timers: Iterator[Timer], dues: dict[int, int], hosts: dict[int, MachineHost], codec: ValueCodec
 ) -> Iterator[list[Any]]:
     for timer in timers:
-        sequence, target = timer.sequence, timer.target
+        sequence = timer.sequence
+        target = timer.target
         due = _written_time(dues.get(sequence, timer.due), codec)
         try:
             arguments = codec.encode_state(list(timer.arguments))
@@ -334,7 +340,9 @@ def restore(executor: LogExecutor, records: Iterable[list[Any]]) -> None:
     InvariantError for records of a newer version. The executor is of no use then.
     """
     check(executor.applied_index == 0 and not executor.sessions, "a snapshot is restored into a new executor")
-    context, timers, left = executor.context, executor.context.timers, iter(records)
+    context = executor.context
+    timers = executor.context.timers
+    left = iter(records)
     form, index, context.time, context.wall_ms, sessions, waiting, newest, machines = _take(left, Kind.HEAD)
     if form not in (FORMAT, FORMAT_WITH_LEVELS):
         raise InvariantError(
@@ -383,13 +391,15 @@ def _restored_session(left: Iterator[list[Any]]) -> ServerSession:
     *record, level = record if len(record) > size else (*record, Level.FIRST)
     head = _fields(record, Kind.SESSION)
     session = ServerSession(*head[:4])
-    session.level, session.name = level, name
+    session.level = level
+    session.name = name
     session.sequence, session.ack, session.activity_index, event_index, event_ack, runs, batches = head[4:]
     for _ in range(runs):
         session.runs.append(Results(session.id, *_take(left, Kind.RUN)))
     if event_index:
         queue = session.begin_events()
-        queue.index, queue.ack = event_index, event_ack
+        queue.index = event_index
+        queue.ack = event_ack
         for _ in range(batches):
             queue.put_back(*_take(left, Kind.EVENTS))
         queue.missed_index, *gaps = missed

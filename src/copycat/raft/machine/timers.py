@@ -114,7 +114,8 @@ class _Schedule:
 
     def drop_cancelled(self) -> list[Timer]:
         """Keep only timers that wait. Returns the heap as it was."""
-        before, waiting = self.heap, chain.from_iterable(calls.waiting.values() for calls in self.calls.values())
+        before = self.heap
+        waiting = chain.from_iterable(calls.waiting.values() for calls in self.calls.values())
         # What is in order is a heap. To sort twice by a number is much quicker than to compare timers.
         self.heap = sorted(sorted(waiting, key=attrgetter("sequence")), key=attrgetter("due"))
         return before
@@ -169,7 +170,8 @@ class Timers:
 
     def overdue(self, target: int, method: str, time: int) -> int:
         """Count the timers that call this method, are due at `time`, and have yet to fire."""
-        schedule, first = self._schedules.get(target), self.next_due()
+        schedule = self._schedules.get(target)
+        first = self.next_due()
         if schedule is None or method not in schedule.calls or first is None or first > time:
             return 0
         dues = schedule.calls[method].dues
@@ -250,7 +252,8 @@ class Timers:
 
     def forget(self, timer: Timer) -> None:
         """This one will not fire (again)."""
-        schedule, calls = self._schedules[timer.target], timer.calls
+        schedule = self._schedules[timer.target]
+        calls = timer.calls
         if calls is None:
             raise broken("a timer is forgotten once", timer.sequence)
         timer.calls = None

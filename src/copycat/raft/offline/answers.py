@@ -53,10 +53,12 @@ def answers(disk: Disk, found: Inspection, executor: LogExecutor) -> Iterator[Re
 def _of_block(
     executor: LogExecutor, hosts: dict[int, MachineHost], block: Block, outcomes: list[Results | Refused]
 ) -> Iterator[ReplayedCommand]:
-    left, index = iter(outcomes), block.first_index
+    left = iter(outcomes)
+    index = block.first_index
     for kind, _, sequence, _, count, blob in iterate_items(block.body):
         if kind == ItemKind.COMMANDS:
-            outcome, results = next(left), list[Any]()
+            outcome = next(left)
+            results = list[Any]()
             while isinstance(outcome, Results):
                 results += decode_results(outcome.data)
                 if outcome.first + outcome.count == sequence + count:
@@ -94,7 +96,8 @@ def describe_call(codec: ValueCodec, host: MachineHost, operation: list[Any]) ->
 
 def digests_of_states(executor: LogExecutor) -> dict[str, str]:
     """Tells the states of the resources of one's own apart: by resource, and by attribute where these are the state."""
-    codec, digests = executor.machines.codec, dict[str, str]()
+    codec = executor.machines.codec
+    digests = dict[str, str]()
     for host in executor.machines.hosts.values():
         if is_shipped(host.machine.type_name):
             continue

@@ -157,7 +157,8 @@ def require_free(storage: Storage, restored: Restored) -> None:
     """Raises ConfigurationError if there is anything in the directory, but for what the same backup was restored to,
     whole or half, and no cluster was formed with: then restoring it again loses nothing.
     """
-    disk, directory = storage.disk, storage.directory
+    disk = storage.disk
+    directory = storage.directory
     try:
         there = [name for name in disk.list(directory) if name not in NO_DATA] if disk.exists(directory) else []
         copies = read_copies(disk, directory).values() if there else []
@@ -175,7 +176,8 @@ def require_free(storage: Storage, restored: Restored) -> None:
 
 def _clear(storage: Storage) -> None:
     """Remove what was restored; the metadata last, because it says what the rest is."""
-    disk, directory = storage.disk, storage.directory
+    disk = storage.disk
+    directory = storage.directory
     names = [name for name in disk.list(directory) if name not in NO_DATA]
     for name in sorted(names, key=lambda name: name.startswith(METADATA)):
         disk.remove(f"{directory}/{name}")
@@ -184,7 +186,10 @@ def _clear(storage: Storage) -> None:
 def _write(
     storage: Storage, restored: Restored, member: Member, members: Sequence[Member], random: random.Random
 ) -> None:
-    disk, directory, base, gap = storage.disk, storage.directory, restored.base, restored.gap
+    disk = storage.disk
+    directory = storage.directory
+    base = restored.base
+    gap = restored.gap
     incarnation = random.getrandbits(128).to_bytes(16, "big")
     keeper = storage.open_metadata()
     keeper.load()
@@ -236,7 +241,9 @@ def gap_behind(base: LogBase, now_ms: int) -> Gap:
         raise ConfigurationError(f"the clock of this host is {days // 366} years ahead: set it, and restore again")
     passed_ms = now_ms - FIRST_MS - base.index // INDICES_A_MS
     is_unsure = passed_ms <= 0
-    index, chain, records = base.index, base.chain, list[bytes]()
+    index = base.index
+    chain = base.chain
+    records = list[bytes]()
     for piece_ms, term in _pieces(PIECES_MS[1] if is_unsure else passed_ms):
         count = piece_ms * INDICES_A_MS
         wall_ms = FIRST_MS + (index + count) // INDICES_A_MS

@@ -59,7 +59,9 @@ def pack_item(kind: int, session: int, sequence: int, ack: int, count: int, blob
 
 def iterate_items(body: bytes) -> Iterator[Item]:
     """The items of a block's body, in order. Raises ProtocolError when a header does not fit its body."""
-    read_header, at, end = ITEM.unpack_from, 0, len(body)
+    read_header = ITEM.unpack_from
+    at = 0
+    end = len(body)
     while at < end:
         try:
             kind, session, sequence, ack, count, length = read_header(body, at)

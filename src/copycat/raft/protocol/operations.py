@@ -300,7 +300,11 @@ RESERVED: Final = frozenset({
 that Copycat needs later yields to classes that have a method of that name already."""
 
 # In the flags of code, see the module inspect.
-_VARIABLE_ARGUMENTS, _VARIABLE_KEYWORDS, _GENERATOR, _COROUTINE, _ASYNC_GENERATOR = 0x04, 0x08, 0x20, 0x80, 0x200
+_VARIABLE_ARGUMENTS = 0x04
+_VARIABLE_KEYWORDS = 0x08
+_GENERATOR = 0x20
+_COROUTINE = 0x80
+_ASYNC_GENERATOR = 0x200
 
 OF_ANNOTATIONS: Final = ("operation", "kinds", "_classes", "_hints")
 """What a Method works out from its annotations when it is first asked."""
@@ -341,7 +345,8 @@ class Method:
         self.needs = needs
         self.precheck = precheck
         self.frees = frees
-        self.since, self.until = since, inf if until is None else until
+        self.since = since
+        self.until = inf if until is None else until
         self.name = self._where = getattr(function, "__name__", repr(function))
         self._owner: type[Any] = object  # the class whose body it stands in
         self._id = id
@@ -349,7 +354,9 @@ class Method:
         self._type_arguments: TypeArguments = {}
 
     def __set_name__(self, owner: type[Any], name: str) -> None:
-        self.name, self._where, self._owner = name, f"{owner.__name__}.{name}", owner
+        self.name = name
+        self._where = f"{owner.__name__}.{name}"
+        self._owner = owner
 
     def __repr__(self) -> str:
         return self._where
@@ -497,7 +504,8 @@ class Method:
     def caller(self, machine: Any, function: Any = None) -> Callable[..., Any]:
         """Return a function that calls it within `machine`, or a function that takes the same, with arguments that
         `read` has read."""
-        function, positional = function or self.function, self.function.__code__.co_argcount - 1
+        function = function or self.function
+        positional = self.function.__code__.co_argcount - 1
         names = self.parameters[positional:]
         if not names:
             return function.__get__(machine)  # type: ignore[no-any-return]  # a bound method

@@ -140,7 +140,8 @@ class Quota(NamedTuple):
     commands: int = 0
 
 
-OF_USER, OF_PATH = "user", "path"
+OF_USER = "user"
+OF_PATH = "path"
 LIMITED: Final = {OF_USER: ("sessions", "commands"), OF_PATH: ("entries", "size_bytes", "commands")}
 UNITS: Final = ("entries", "bytes", "sessions", "commands a second")
 QUOTAS_MAX: Final = 1000

@@ -427,7 +427,9 @@ class StateMachine:
                 f"state machine {cls.__name__} needs a name, and upgrades= an earlier version than {version}, not "
                 f"{upgrades}"
             )
-        cls.type_name, cls.type_version, cls.latest_version = name, upgrades or version, version
+        cls.type_name = name
+        cls.type_version = upgrades or version
+        cls.latest_version = version
 
     def configure(self, executor: Executor) -> None:
         """Register every operation."""

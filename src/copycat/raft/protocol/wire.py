@@ -395,7 +395,8 @@ def _decode_arrays(frame: bytes, header: Struct) -> list[list[Any]]:
         raise ProtocolError(f"events cannot be read: {error}") from None
 
 
-_INTEGER, _LIST = frozenset({int}), frozenset({list})
+_INTEGER = frozenset({int})
+_LIST = frozenset({list})
 
 
 def _are_events(events: list[Any]) -> bool:
@@ -462,7 +463,8 @@ def encode_chunks(records: Iterable[list[Any]], chunk_bytes: int = CHUNK_BYTES) 
             size += len(encoded)
             if size >= chunk_bytes:
                 yield join_array(waiting)
-                waiting, size = [], 0
+                waiting = []
+                size = 0
     if waiting:
         yield join_array(waiting)
 

@@ -124,7 +124,8 @@ class Administration:
         if not admission.knows(level):
             self._confirm(origin, partial(refuse_for_now, origin, frame, what))
             return
-        access, hosts = self._state.executor.access, self._state.executor.machines.hosts
+        access = self._state.executor.access
+        hosts = self._state.executor.machines.hosts
         if asked.act == Act.QUOTAS and not access.is_revoked(origin.caller):
             tell_usage = partial(self._tell_usage, admission, origin, request)
             self._confirm(origin, partial(admission.when_counted, tell_usage))
@@ -198,7 +199,8 @@ class Administration:
         if rights is None:
             return ""
         refusals = self._state.executor.access.refusals
-        noted, is_allowed = refusals.noted, rights.may_read_metrics()
+        noted = refusals.noted
+        is_allowed = rights.may_read_metrics()
         if refusals.noted != noted:
             self._tell({LackedRight(caller.name, int(Right.METRICS), "")})
         return "" if is_allowed else why_denied(caller.name, Right.METRICS, "")

@@ -241,7 +241,8 @@ class Peers:
             place = places[missed % len(places)]
             address = place.endpoint
             called.clear()
-            began, pause_max = loop.time(), math.inf
+            began = loop.time()
+            pause_max = math.inf
             try:
                 link = await self._transport.connect(
                     address, encode_hello(self._identity.hello()), self._handler, timeout=self._dial_timeout
@@ -351,7 +352,9 @@ class LinkCheck(Struct, kw_only=True):
         """
         self.called = max(0, self.called - 1)
         if received != self.received:
-            self.received, self.silent, self.patience = received, 0, 1
+            self.received = received
+            self.silent = 0
+            self.patience = 1
             return Advice.ASK if is_receiving and not is_told else Advice.NOTHING
         if not (is_told or self.silent):
             return Advice.NOTHING
@@ -476,7 +479,8 @@ class MemberConnections:
 
         `latest` is the start of it that is known here: that one is never kept waiting.
         """
-        name, start = hello.member_id, hello.lives.get(hello.member_id)
+        name = hello.member_id
+        start = hello.lives.get(hello.member_id)
         if start is None:
             return
         standing = [
@@ -580,7 +584,8 @@ class ClientConnection:
     def send(self, frame: bytes) -> None:
         if len(frame) > self.frame_max:
             frame = instead_of(frame, len(frame), self.frame_max) or frame
-        connection, queue = self.connection, self.queue
+        connection = self.connection
+        queue = self.queue
         if queue.passes(frame):
             connection.send(frame)
             if connection.buffered_bytes > queue.together:
@@ -605,7 +610,8 @@ class ClientConnection:
         return lines[client].size + size > UNREAD_BYTES_MAX // len(lines)
 
     def answer(self, frames: list[bytes]) -> None:
-        connection, sizes = self.connection, list(map(len, frames))
+        connection = self.connection
+        sizes = list(map(len, frames))
         if connection.writable and sum(sizes) <= self.queue.together and max(sizes) <= self.frame_max:
             connection.send_now(frames)
         else:
@@ -665,7 +671,8 @@ def _ask_again_later(frame: bytes) -> bytes | None:
 UNKNOWN = -1
 """A client whose session has not asked anything yet."""
 
-_NUMBER, _REQUEST_AND_SESSION = struct_Struct("<Q"), struct_Struct("<QQ")
+_NUMBER = struct_Struct("<Q")
+_REQUEST_AND_SESSION = struct_Struct("<QQ")
 _OF_SESSIONS = frozenset({Tag.RESULTS, Tag.REJECTED, Tag.ENDED, Tag.EVENTS, Tag.EVENTS_PART})
 _OF_REQUESTS = frozenset({Tag.ANSWER, Tag.QUERY_REFUSED})
 

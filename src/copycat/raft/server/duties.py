@@ -106,7 +106,8 @@ class LevelRaises:
             name: (identity.starts.get(name), identity.announced_levels.get(name), self._is_up(name)) for name in others
         }
         if seen != self._seen:
-            self._seen, self._since_ms = seen, now_ms if others else identity.steady_since_ms
+            self._seen = seen
+            self._since_ms = now_ms if others else identity.steady_since_ms
         is_new = log_time < self._quiet_ms and identity.starts_max <= 1
         is_early = not is_new and now_ms < self._since_ms + self._quiet_ms
         if is_early or not all(map(self._is_up, others)):
@@ -147,13 +148,16 @@ class Duties:
     def do(self, now: int) -> None:
         """All there is to do now, in a turn of a leader that is ready."""
         driver = self._driver
-        raft, admission = driver.raft, self._requests.admission
-        role, heartbeat_ms = raft.role, raft.config.heartbeat_ms
+        raft = driver.raft
+        admission = self._requests.admission
+        role = raft.role
+        heartbeat_ms = raft.config.heartbeat_ms
         if not isinstance(role, Leader):
             return
         if admission is not None and 0 < self.due_ms < now - heartbeat_ms:
             admission.contacts.stood_still(now - self._done_ms - heartbeat_ms, now)
-        self._done_ms, self.due_ms = now, now + heartbeat_ms
+        self._done_ms = now
+        self.due_ms = now + heartbeat_ms
         self.close()
         lacking, stops = full_disks.lacking(raft, role)
         driver.snapshots.space.hear_of_others(lacking, stops=stops)
@@ -164,7 +168,9 @@ class Duties:
 
     def _propose(self, admission: Admission, now: int) -> None:
         """Add to the log what no client has asked for."""
-        driver, raft, executor = self._driver, self._driver.raft, self._driver.executor
+        driver = self._driver
+        raft = self._driver.raft
+        executor = self._driver.executor
         self._requests.checks.propose(admission, now)
         propose_moves(raft, self._identity, driver.post)
         admission.expire_silent(now)
@@ -195,7 +201,8 @@ class Duties:
     def _rest_ms(self, now: int) -> float:
         """Return for how long there is nothing to do that cannot wait, if nothing comes meanwhile; a heartbeat at
         least."""
-        raft, admission = self._driver.raft, self._requests.admission
+        raft = self._driver.raft
+        admission = self._requests.admission
         heartbeat_ms = raft.config.heartbeat_ms
         if admission is None:
             return heartbeat_ms

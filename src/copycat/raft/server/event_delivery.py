@@ -59,13 +59,15 @@ class Cursor(Struct):
     def go_back(self, index: int, count: int) -> None:
         """The client has only this: it cannot acknowledge what comes later."""
         if (index, count) < (self.sent, self.count):
-            self.sent, self.count = index, count
+            self.sent = index
+            self.count = count
             self.awaited, self.begun = min(self.awaited, index), min(self.begun, index)
             self.stretch_count = self.stretch_bytes = 0
 
     def has_sent(self, batches: list[EventBatch]) -> None:
         """Whole batches; of the first, some events may have gone before."""
-        self.sent, self.count = batches[-1].index, 0
+        self.sent = batches[-1].index
+        self.count = 0
         for batch in batches:
             self.stretch_count += len(batch.events)
             self.stretch_bytes += batch.size
@@ -161,13 +163,15 @@ class EventDelivery:
 
     def _send_next(self, session_id: int) -> bool:
         """Send the next frame of the session's events. False: there is none, or the client does not read."""
-        session, cursor = self._state.executor.sessions.get(session_id), self._cursors[session_id]
+        session = self._state.executor.sessions.get(session_id)
+        cursor = self._cursors[session_id]
         connection = cursor.client.connection
         if session is None or session.events is None or not cursor.client.has_room(session_id):
             return False
         events = session.events
         if cursor.sent < events.ack:
-            cursor.sent, cursor.count = events.ack, 0
+            cursor.sent = events.ack
+            cursor.count = 0
         batches = events.after(cursor.sent, FRAME_BYTES_MAX)
         if not batches or (events.has_gaps and events.ack < cursor.awaited):
             return False

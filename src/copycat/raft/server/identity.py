@@ -93,7 +93,8 @@ class MemberAddresses:
         return member != self.recorded.get(member.id) or bool(self._former.get(member.id))
 
     def _to_dial(self, recorded: Member) -> Member:
-        announced, configured = self.announced.get(recorded.id), self._configured.get(recorded.id)
+        announced = self.announced.get(recorded.id)
+        configured = self._configured.get(recorded.id)
         if announced is not None and announced != recorded:
             return announced
         if configured is not None and configured.address not in self._former.get(recorded.id, ()):
@@ -387,7 +388,9 @@ class Identity(Struct, kw_only=True):
         cluster_id = cluster_id_of(known)
         if not all_agree(known.keys() - {self.member.id}, cluster_id, self.heard):
             return False
-        self.cluster_id, self.incarnations, self.heard = cluster_id, known, ()
+        self.cluster_id = cluster_id
+        self.incarnations = known
+        self.heard = ()
         self.addresses.form(self.members, self.member)
         return True
 
@@ -456,7 +459,8 @@ class Identity(Struct, kw_only=True):
     def _adopt(self, hello: Hello) -> None:
         known = hello.incarnations.get(self.member.id)
         if known != self.incarnation:
-            name, cluster = self.member.id, hello.cluster_id.hex()[:8]
+            name = self.member.id
+            cluster = hello.cluster_id.hex()[:8]
             if self.begins_with not in (b"", hello.begins_with):
                 raise ForeignDirectoryError(
                     f"{name} was restored from a backup for a new cluster, and {hello.member_id} belongs to cluster "

@@ -90,7 +90,8 @@ class Judge:
         role: "member" for who calls as one, and learns of its removal from our hello; as a client it would have all
         rights.
         """
-        driver, caller = self._server.driver, caller_of(principal)
+        driver = self._server.driver
+        caller = caller_of(principal)
         if len(" ".join(caller).encode()) > CALLER_BYTES_MAX:
             raise AuthenticationError(f"{NOT_ALLOWED}the name in the certificate is too long")
         if driver is not None and driver.executor.access.is_revoked(caller):
@@ -281,7 +282,8 @@ class IncomingFrames:
 
     def greet(self, hello: Hello) -> None:
         """Take in another member's hello, over whichever connection it came. Raises HandshakeError."""
-        server, identity = self._server, self._server.identity
+        server = self._server
+        identity = self._server.identity
         try:
             self._strays.screen(identity, hello)
             formed = identity.hear(hello)
@@ -393,7 +395,8 @@ class IncomingFrames:
             for frame in frames:
                 self._from_member(connection, member, frame)
             return
-        client, driver = self._clients.get(connection), self._server.driver
+        client = self._clients.get(connection)
+        driver = self._server.driver
         if client is None:
             return
         if driver is not None and len(frames) == 1 and frames[0][:1] == _QUERY:
@@ -539,7 +542,8 @@ def why_outdated(identity: Identity, raft: Raft, hello: Hello) -> str | None:
     acknowledged = hello.vouched.get(name)
     if acknowledged is None or not has_forgotten(raft, acknowledged):
         return None
-    term, index = acknowledged.term, acknowledged.match_index
+    term = acknowledged.term
+    index = acknowledged.match_index
     if term > raft.term:
         return f"{hello.member_id} has heard {name} in term {term}, and {name} knows of term {raft.term} only"
     if raft.durable_index < index:
@@ -552,7 +556,8 @@ def check_certificate(hello: Hello, connection: Connection, identity: Identity) 
 
     Whether a caller without a certificate is taken has been decided by the transport. Raises AuthenticationError.
     """
-    principal, name = principal_of(connection), hello.member_id
+    principal = principal_of(connection)
+    name = hello.member_id
     if principal is None or hello.role != "member":
         return
     if not principal.is_member(name):

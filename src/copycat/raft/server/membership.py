@@ -89,7 +89,8 @@ class OwnMembership:
                 ChangeRequest.to_add(identity.member, identity.incarnation, identity.levels), None
             )
             configuration = decode_configuration(outcome.configuration)
-            identity.cluster_id, identity.joins = configuration.cluster_id, False
+            identity.cluster_id = configuration.cluster_id
+            identity.joins = False
             identity.configure(configuration)
             identity.awaits_vote = vote
             self._form()
@@ -241,7 +242,8 @@ class OwnMembership:
 
     def outdated(self, hello: Hello, why: str) -> None:
         """Give up this member's vote until a leader has refilled it, and tell the others which start this is."""
-        identity, driver = self._identity, self._driver
+        identity = self._identity
+        driver = self._driver
         if driver is None:
             return
         acknowledged = hello.vouched.get(self._own_id)
@@ -390,7 +392,8 @@ class MembershipChanges:
         rounds = self._rounds.get(name)
         if rounds is None or rounds.progress is not progress:
             rounds = self._rounds[name] = CatchUpRounds(progress)
-        held, last = progress.match_index, raft.log.last_index
+        held = progress.match_index
+        last = raft.log.last_index
         keeps_up = held >= last or rounds.keeps_up
         rounds.begin(last, raft.config.election_timeout_ms / 2000)
         if progress.probing or progress.transfer is not None or progress.refilling or not keeps_up:

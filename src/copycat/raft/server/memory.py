@@ -156,7 +156,8 @@ class MemoryWatch:
         if not self._past or self.used_bytes is None:
             return ""
         then, before = self._past[0]
-        minutes, grown = round((self._now - then) / 60), (self.used_bytes - before) // MEBIBYTE
+        minutes = round((self._now - then) / 60)
+        grown = (self.used_bytes - before) // MEBIBYTE
         return f"{grown} MiB more than {minutes} min ago" if minutes and grown > 0 else ""
 
 

@@ -56,9 +56,13 @@ class Account:
 
     def __init__(self, a_second: int, most: int, now_ms: int) -> None:
         self.is_saving = False
-        self._a_second, self._most = a_second, most
-        self._left, self._filled_ms = float(most), now_ms
-        self._second, self._count, self._before = now_ms // 1000, 0, 0
+        self._a_second = a_second
+        self._most = most
+        self._left = float(most)
+        self._filled_ms = now_ms
+        self._second = now_ms // 1000
+        self._count = 0
+        self._before = 0
 
     def has(self, count: int, now_ms: int) -> bool:
         """Whether there is something left, and so many commands do not owe too much."""
@@ -82,7 +86,8 @@ class Account:
         second = now_ms // 1000
         if second != self._second:
             self._before = self._count if second == self._second + 1 else 0
-            self._second, self._count = second, 0
+            self._second = second
+            self._count = 0
 
 
 class Beyond(NamedTuple):
@@ -147,7 +152,8 @@ class TeamQuota:
     def refuse(self, why: str, now_ms: int) -> str:
         """Note that something was refused, and why. Returns that."""
         self.refusals += 1
-        self.refused_at, self.why = now_ms, why
+        self.refused_at = now_ms
+        self.why = why
         return why
 
     def refuse_commands(self, why: str, now_ms: int) -> Beyond:
@@ -197,7 +203,9 @@ class Quotas:
             names.add(own)
         if not names:
             return None  # as most
-        now, size, teams = self._now_ms(), len(blob), [known[name] for name in sorted(names)]
+        now = self._now_ms()
+        size = len(blob)
+        teams = [known[name] for name in sorted(names)]
         ticket = ticket or next(self._tickets)
         verdicts = [(team, *team.check(count, size, paths, ticket, now)) for team in teams]
         is_within = not any(why or undecided for _, why, undecided in verdicts)
@@ -361,7 +369,8 @@ class Quotas:
             is left out until its first count is complete.
         """
         self._refresh(next(self._tickets))
-        now, found = self._now_ms(), list[list[Any]]()
+        now = self._now_ms()
+        found = list[list[Any]]()
         for name, team in sorted(self._teams.items()):
             if any(meter.counted is None for meter in team.meters):
                 continue

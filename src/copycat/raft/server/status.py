@@ -398,7 +398,8 @@ class ProblemList:
             self._lose_sight(name)
             return
         if text is not None and case.text is None and name not in self._current:
-            case.since, case.over = self._clock.monotonic(), over
+            case.since = self._clock.monotonic()
+            case.over = over
         case.text = text and one_line(text)
 
     def judge(self) -> None:
@@ -450,7 +451,8 @@ class ProblemList:
         """Take a problem off the list, though no part says that all is well: a worse problem came, or another member
         looks now."""
         case = self._cases[name]
-        case.text, case.gone_at = None, inf
+        case.text = None
+        case.gone_at = inf
         if self._current.pop(name, None) is not None:
             case.ended_at = self._clock.monotonic()
 
@@ -506,10 +508,12 @@ class LastHour:
 
     def look(self, driver: Driver) -> None:
         """Count, and take a sample if it is time."""
-        seen, is_level = driver.executor.written, driver.requests.why_not_ready() is None
+        seen = driver.executor.written
+        is_level = driver.requests.why_not_ready() is None
         if is_level and self._was_level:
             self.written += seen - self._seen
-        self._seen, self._was_level = seen, is_level
+        self._seen = seen
+        self._was_level = is_level
         now = self._clock.monotonic()
         passed = 0.0 if self._at is None else now - self._at
         if self._at is not None and passed < SAMPLE_S:
@@ -527,7 +531,8 @@ def quantile_ms(counts: list[int], q: float) -> float | None:
     none."""
     if not counts[-1]:
         return None
-    wanted, before = q * counts[-1], 0
+    wanted = q * counts[-1]
+    before = 0
     for bits, count in zip(BITS, counts, strict=True):
         if count >= wanted:
             low, high = (1 << bits - 1, 1 << bits) if bits > BITS.start else (0, 1 << bits)

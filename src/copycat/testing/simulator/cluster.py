@@ -223,7 +223,8 @@ class SimulatedCluster:
     def _expired(self, session: int) -> None:
         """18: a session ends no earlier than its timeout after what its client knows the cluster to have heard."""
         for name, client in self.clients.items():
-            engine, host = engine_of(client), self.hosts[name]
+            engine = engine_of(client)
+            host = self.hosts[name]
             if engine is None or engine.session.id != session or not host.is_running:
                 continue  # or one that sleeps, whose clock will have counted that when it wakes
             silence = host.call(engine._now) - engine.session.keep_alive.confirmed_at
@@ -424,7 +425,8 @@ class SimulatedCluster:
                 self._starts += 1
                 self.trace.record(self.loop.now, "start", name)
                 chooser = self.streams[f"member {name}, start {self._starts}"]
-                node, release = self.nodes[name], self.releases[name]
+                node = self.nodes[name]
+                release = self.releases[name]
                 known = self.members if node.member in self.members else [*self.membership.members, node.member]
                 is_apart = self._wiped.issuperset(member.id for member in known)
                 invariants = self._invariants_apart if is_apart else self.invariants

@@ -157,7 +157,8 @@ class FaultyDisk:
 
     def heal(self) -> None:
         """Fail no more."""
-        self.fail_syncs, self.free_bytes = False, None
+        self.fail_syncs = False
+        self.free_bytes = None
 
     def contents(self, path: str) -> bytes:
         """Return what a program would read now."""
@@ -188,7 +189,8 @@ class FaultyDisk:
         self.step("write")
         if self.free_bytes is not None:
             if len(data) > self.free_bytes:
-                data, short = data[: self.free_bytes], True
+                data = data[: self.free_bytes]
+                short = True
             else:
                 short = False
             self.free_bytes -= len(data)

@@ -36,7 +36,8 @@ class Hindrances:
 
     def begin(self, hindrance: Hindrance, *names: str) -> None:
         """From now on these are hindered."""
-        cluster, loop = self._cluster, self._cluster.loop
+        cluster = self._cluster
+        loop = self._cluster.loop
         for name in names:
             self.members[name] = hindrance
             cluster.nodes[name].is_away = hindrance in (Hindrance.DEAD, Hindrance.FULL)
@@ -50,7 +51,9 @@ class Hindrances:
             self._hinder(name, is_cut=name in self._cuts)
 
     def _hinder(self, name: str, *, is_cut: bool) -> None:
-        cluster, hindrance, node = self._cluster, self.members[name], self._cluster.nodes[name]
+        cluster = self._cluster
+        hindrance = self.members[name]
+        node = self._cluster.nodes[name]
         if is_cut:
             others = [other for other in (*cluster.nodes, *cluster.hosts) if other != name]
             # With a disk that is full it lacks everything when it is back, and nothing is on its way to it.
@@ -71,7 +74,8 @@ class Hindrances:
 
     def _come_back(self, name: str) -> None:
         """Bring the member back, with a disk that is full; and again, whenever its process has ended for that."""
-        cluster, loop = self._cluster, self._cluster.loop
+        cluster = self._cluster
+        loop = self._cluster.loop
         if self.members.get(name) is not Hindrance.FULL or cluster.nodes[name].has_left:
             return
         if (mend := self._cuts.pop(name, None)) is not None:

@@ -135,7 +135,9 @@ class Invariants:
 
     def compare_state(self, member: str, executor: LogExecutor) -> None:
         """30: members at the same index are in the same state; down to each object, if the same classes made it."""
-        index, state, machines = executor.applied_index, dump_replica(executor), executor.machines
+        index = executor.applied_index
+        state = dump_replica(executor)
+        machines = executor.machines
         classes = (type(machines), *(type(host.machine) for host in machines.hosts.values()))
         if self.are_mixed:
             found = at_once(sections(executor))  # as members do
@@ -186,7 +188,8 @@ class MemberWatch(Observer):
 
     def stepped(self, driver: Driver, effects: Sequence[Effect]) -> None:
         """Checks a step of the core."""
-        raft, every = driver.raft, self._all
+        raft = driver.raft
+        every = self._all
         every.marks.stepped(raft, *self._before, effects)
         for effect in effects:
             if isinstance(effect, InstallSnapshot) and isinstance(effect.state, LogExecutor):
@@ -196,7 +199,8 @@ class MemberWatch(Observer):
         self._core.check(raft, effects)
         every.cluster.check(raft, effects)
         every.membership.check(raft, effects)
-        base, snapshot = raft.log.base_index, raft.snapshot
+        base = raft.log.base_index
+        snapshot = raft.snapshot
         if base and (snapshot is None or snapshot.index < base):
             raise broken("27: no snapshot stands for what was cut off the log", raft.member_id, base, snapshot)
         every.reads.stepped(raft, effects)
@@ -205,7 +209,8 @@ class MemberWatch(Observer):
 
     def applied(self, driver: Driver, block: CommittedBlock, outcomes: Sequence[Outcome]) -> None:
         """Compares what a block did here with what it did elsewhere."""
-        raft, host = driver.raft, Host.current()
+        raft = driver.raft
+        host = Host.current()
         if host is not None and 1000 * (host.free_at - host.loop.now) > raft.config.election_timeout_ms:
             self._all.marks.reach("a command took longer than an election timeout")
         self._all.marks.applied(block, outcomes)
@@ -259,8 +264,13 @@ class Watch:
 
     def check(self, raft: Raft, effects: Iterable[Effect]) -> None:
         """Raise InvariantError when state, change of state or an effect is impossible."""
-        term, vote, role, last_index = raft.term, raft.vote, raft.role, raft.log.last_index
-        commit_index, applied_index, log_time = raft.commit_index, raft.applied_index, raft.log_time
+        term = raft.term
+        vote = raft.vote
+        role = raft.role
+        last_index = raft.log.last_index
+        commit_index = raft.commit_index
+        applied_index = raft.applied_index
+        log_time = raft.log_time
         if term < self.term:
             raise broken("2: a term fell", self.term, term)
         if term == self.term and self.vote and self.vote != vote:
@@ -290,8 +300,11 @@ class Watch:
                 self._check_message(raft, effect.message)
             elif isinstance(effect, Truncate) and effect.index < self.commit_index:
                 raise broken("5: a committed entry was truncated", effect.index)
-        self.term, self.vote = term, vote
-        self.commit_index, self.applied_index, self.log_time = commit_index, applied_index, log_time
+        self.term = term
+        self.vote = vote
+        self.commit_index = commit_index
+        self.applied_index = applied_index
+        self.log_time = log_time
 
     def _check_leader(self, raft: Raft, role: Leader) -> None:
         if raft.leader != raft.member_id:
@@ -415,7 +428,8 @@ class MembershipWatch:
 
     def _check_list(self, raft: Raft) -> None:
         """9: in force is the latest list in the log, be it certain or not."""
-        membership, log = raft.membership, raft.log
+        membership = raft.membership
+        log = raft.log
         index = membership.index
         if index > log.base_index and self.lists.get((index, log.term_at(index) or 0)) != membership.body:
             raise broken("9: a list is in force that the log does not hold", raft.member_id)
@@ -505,13 +519,16 @@ class Word:
             elif isinstance(effect, Send):
                 message = effect.message
                 if isinstance(message, VoteResponse) and message.granted:
-                    self.term, self.vote = message.term, effect.member
+                    self.term = message.term
+                    self.vote = effect.member
                 elif isinstance(message, VoteRequest):
-                    self.term, self.vote = message.term, raft.member_id
+                    self.term = message.term
+                    self.vote = raft.member_id
                 elif isinstance(message, AppendResponse) and message.accepted:
                     self.match_index = max(self.match_index, message.match_index)
                     if message.term > self.term:
-                        self.term, self.vote = message.term, ""
+                        self.term = message.term
+                        self.vote = ""
         if raft.is_leader:
             self.match_index = max(self.match_index, min(raft.durable_index, raft.commit_index))
 

@@ -152,7 +152,8 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._timers.clear()
 
     def _run_once(self) -> None:
-        queue, timers = self._queue, self._timers
+        queue = self._queue
+        timers = self._timers
         if not queue:
             if self._is_stopping:
                 return
@@ -184,7 +185,8 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
     def _fail(self, why: str) -> NoReturn:
         """Stop here. What is cancelled after this has as much time as before to come to an end."""
-        self.has_failed, self._still = True, 0
+        self.has_failed = True
+        self._still = 0
         raise VirtualLoopError(why)
 
     def _who_waits(self) -> str:
@@ -251,7 +253,8 @@ class StepCount:
 
     def run(self, handle: asyncio.Handle, host: "Host | None") -> None:
         """Run a callback of this host."""
-        before, self._steps = sys.gettrace(), 0
+        before = sys.gettrace()
+        self._steps = 0
         if host is not None and host.name in self._hosts:
             sys.settrace(self._on_call)
         try:
@@ -466,7 +469,8 @@ class SimulatedClock:
             raise ValueError(f"a clock runs forward: its rate cannot be {rate}")
         now = self._time()
         self._counted += (now - self._since) * self._rate
-        self._since, self._rate = now, rate
+        self._since = now
+        self._rate = rate
 
     def jump(self, seconds: float) -> None:
         """Set the wall clock forward, or back."""
@@ -490,7 +494,8 @@ class SimulatedClock:
 
     def restart(self) -> None:
         """The busy process is gone: the next one reads this clock for the first time."""
-        self._busy_until, self._shown_ms = 0.0, 0
+        self._busy_until = 0.0
+        self._shown_ms = 0
 
     def monotonic(self) -> float:
         """Seconds since the start of the simulation, as this host counts them; stands still while it sleeps."""

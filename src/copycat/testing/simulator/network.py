@@ -148,7 +148,8 @@ class SimulatedNetwork:
         link = self.link(source, target)
         link.blocks = max(0, link.blocks - 1)
         if not link.blocks:
-            held, link.held = sorted(link.held, key=itemgetter(0)), []
+            held = sorted(link.held, key=itemgetter(0))
+            link.held = []
             for number, wire, callback, arguments in held:
                 wire.silent_until = wire.next_repetition()
                 self._schedule(link, number, wire, callback, arguments)
@@ -218,7 +219,8 @@ class SimulatedNetwork:
         """Mend every link, and let all of them carry as they do by default."""
         self.set_rule(replace(self.rule, stall=0.0, cut=0.0, bytes_per_second=None, latency=LinkRule().latency))
         for link in list(self._links.values()):
-            link.free_at, link.refusals = 0.0, 0
+            link.free_at = 0.0
+            link.refusals = 0
             while link.blocks:
                 self.unblock(link.source, link.target)
 
@@ -256,7 +258,8 @@ class SimulatedNetwork:
         target = place.name if place is not None else str(address)
 
         def ask() -> None:
-            host, server = self._places.get(address), self.registry.find(address)
+            host = self._places.get(address)
+            server = self.registry.find(address)
             if target in self._dark or self.link(source.name, target).blocks:
                 return  # no answer
             if self.link(source.name, target).refusals:
@@ -309,7 +312,8 @@ class SimulatedNetwork:
     def _schedule(
         self, link: Link, number: int, wire: "Wire", callback: Callable[..., object], arguments: tuple[object, ...]
     ) -> None:
-        rule, chooser = link.rule or self.rule, self.chooser
+        rule = link.rule or self.rule
+        chooser = self.chooser
         data = arguments[0] if arguments and isinstance(arguments[0], bytes) else None
         when = max(self.loop.now, wire.host.free_at, wire.silent_until)
         if data is not None and rule.bytes_per_second is not None:
@@ -367,7 +371,8 @@ class SimulatedNetwork:
         manner = chooser.choice(("lost", "cut within a write", "late", "half open"))
         self.faults[f"connection broken: {manner}"] += 1
         error = ConnectionResetError("the network broke the connection")
-        other, at = wire.other, wire.arrival
+        other = wire.other
+        at = wire.arrival
         if manner == "cut within a write":
             self._arrive_at(at, link, number, wire, other._on_data, (data[: chooser.randrange(len(data))],))
         elif manner == "late":  # after what is sent again, on another connection
@@ -394,7 +399,8 @@ class SimulatedTransport(LocalTransport):
         self, address: Address, hello: bytes, handler: FrameHandler, *, timeout: float = 5.0
     ) -> FramedConnection:
         """Dial `address`; see `Transport.connect`."""
-        group, network = self.dialling_group(hello), self._network
+        group = self.dialling_group(hello)
+        network = self._network
         connection = FramedConnection(group, handler, hello=hello, remote=str(address))
         try:
             async with asyncio.timeout(timeout):
@@ -447,9 +453,11 @@ class Wire(Pipe):
     def next_repetition(self) -> float:
         """Return when this end's system says again, next, what was lost."""
         now = self._network.loop.now
-        at, wait = now if self.lost_at is None else self.lost_at, REPEAT_SECONDS
+        at = now if self.lost_at is None else self.lost_at
+        wait = REPEAT_SECONDS
         while at < now:
-            at, wait = at + wait, min(2 * wait, REPEAT_SECONDS_MAX)
+            at = at + wait
+            wait = min(2 * wait, REPEAT_SECONDS_MAX)
         return at
 
     def write(self, data: bytes | bytearray | memoryview) -> None:

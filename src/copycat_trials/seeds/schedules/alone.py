@@ -17,7 +17,8 @@ from copycat_trials.workload.ledger import Ledger
 from copycat_trials.workload.reads import ReadsWork, look_alone
 
 NEAR, FAR = "near", "far"  # a client that is cut off with the leader, and another
-LOOKS, PAUSE_SECONDS = 12, 0.25
+LOOKS = 12
+PAUSE_SECONDS = 0.25
 
 
 class StaleCopycat(CopycatClient):
@@ -57,7 +58,8 @@ async def play(scene: Scene) -> None:
 
 async def _look(scene: Scene, name: str, member: str) -> None:
     """Ask this member again and again, whatever comes of it."""
-    cluster, work = scene.cluster, scene.workload.works[ReadsWork.path]
+    cluster = scene.cluster
+    work = scene.workload.works[ReadsWork.path]
     transport = cluster.network.transport(cluster.hosts[name])
     for _ in range(LOOKS):
         try:

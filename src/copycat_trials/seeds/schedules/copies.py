@@ -35,7 +35,8 @@ async def _forget_a_term(scene: Scene) -> None:
     old = await cluster.elected()
     back, other = scene.others(old)
     await asyncio.sleep(scene.seconds(0, 1))
-    files, copied = cluster.nodes[back].copy(), _raft(scene, back).log.last_index
+    files = cluster.nodes[back].copy()
+    copied = _raft(scene, back).log.last_index
     await asyncio.sleep(scene.seconds(0.5, 1.5))
     # Else only the member that will be away could know of the loss: an exception of docs/topics/durability.md.
     await cluster.until(

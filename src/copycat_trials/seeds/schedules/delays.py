@@ -71,7 +71,8 @@ async def _put(values: DistributedMap[str, bytes], size: int) -> None:
 
 async def _judge(scene: Scene, leader: str, sent: "asyncio.Task[None]") -> None:
     """34, while the leader is cut off: it steps down, and its client is answered."""
-    cluster, server = scene.cluster, scene.cluster.nodes[leader].server
+    cluster = scene.cluster
+    server = scene.cluster.nodes[leader].server
     seconds = LEADS_TIMEOUTS * scene.settings.election_timeout_ms / 1000
     if server is not None and server.driver is not None:
         raft = server.driver.raft

@@ -46,7 +46,8 @@ async def play(scene: Scene) -> None:
     items = await client.create("items", DistributedQueue[int])
     ends: list[float] = []
     for number in range(ENTRIES):
-        lives, waits = scene.seconds(*LIFE_SECONDS), scene.seconds(*LIFE_SECONDS)
+        lives = scene.seconds(*LIFE_SECONDS)
+        waits = scene.seconds(*LIFE_SECONDS)
         ends += [cluster.loop.now + lives, cluster.loop.now + waits]
         await entries.put(number, "", ttl=lives)
         await items.put(number, delay=waits)
@@ -76,7 +77,8 @@ async def _let_members_die(scene: Scene) -> None:
 
 async def _watch(cluster: SimulatedCluster, ends: list[float]) -> None:
     """24: of the timers that a leader knows, none may be left whose end is longer ago than it may be."""
-    late, leader = LATE_SECONDS, cluster.nodes[cluster.leader()].host
+    late = LATE_SECONDS
+    leader = cluster.nodes[cluster.leader()].host
     known = {node.host for node in cluster.nodes.values()}  # another one after each start
     while True:
         node = cluster.nodes[cluster.leader()]
@@ -87,7 +89,8 @@ async def _watch(cluster: SimulatedCluster, ends: list[float]) -> None:
             if node.host is not leader:
                 if node.host not in known:
                     late += KEPT_SECONDS  # it has started since, and knew the time of the latest entry alone
-                leader, known = node.host, {each.host for each in cluster.nodes.values()}
+                leader = node.host
+                known = {each.host for each in cluster.nodes.values()}
             left = len(driver.executor.context.timers)
             if not left:
                 return
@@ -121,7 +124,8 @@ async def end_masses(scene: Scene) -> None:
     try:
         cluster.crash("owner")
         await cleared.clear()
-        maps, ends = [timed, cleared, await user.get("owned", DistributedMap[int, int])], cluster.now + 6
+        maps = [timed, cleared, await user.get("owned", DistributedMap[int, int])]
+        ends = cluster.now + 6
         while cluster.now < ends:
             sizes = [await each.size() for each in maps]
             if sizes[1:] not in ([0, 0], [0, MASS]):

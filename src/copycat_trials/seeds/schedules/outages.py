@@ -20,9 +20,11 @@ from copycat_trials.seeds.settings import Settings
 TIMEOUTS_MAX = 6
 """For so many election timeouts there may be no leader: one or two until the death is noticed, and an election in
 vain."""
-PATIENCE_SECONDS, LOOK_SECONDS = 60.0, 0.005
+PATIENCE_SECONDS = 60.0
+LOOK_SECONDS = 0.005
 NARROW = LinkRule(latency=(0.001, 0.002), bytes_per_second=1_000_000.0)
-WRITERS, VALUE = 8, "." * 2000
+WRITERS = 8
+VALUE = "." * 2000
 
 
 def settings(chooser: Random) -> Settings:

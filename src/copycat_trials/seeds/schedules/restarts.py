@@ -20,7 +20,8 @@ from copycat_trials.workload.reads import staleness_seconds
 READER, WRITER = "reader", "writer"  # a client of the member that will be alone, and one of the others
 PAUSE_SECONDS = 0.01
 READ_SECONDS = 1.0
-PATH, KEY = "growing", "number"
+PATH = "growing"
+KEY = "number"
 
 
 class GrowingNumber:
@@ -33,7 +34,8 @@ class GrowingNumber:
 
     def __init__(self, cluster: SimulatedCluster, level: ConsistencyLevel, limit: float) -> None:
         self._cluster = cluster
-        self._level, self._limit = level, limit
+        self._level = level
+        self._limit = limit
         self._acknowledged = [0.0]  # when each number was
         self._oldest = 0.0
 
