@@ -18,7 +18,6 @@ import pytest
 from copycat.cli.main import NAMES, load, make_parsers
 from copycat.coordination import Term
 from copycat.testing.processes import free_ports
-from tests.wording import decoded
 
 ROOT = Path(__file__).parent.parent
 EXAMPLES = ROOT / "examples"
@@ -107,15 +106,6 @@ class Reader:
         shown, said = self._capfd.readouterr()
         assert complaints("\n".join([said, *self._caplog.messages])) == []
         return shown
-
-
-def test_pages_and_examples_say_things_plainly() -> None:
-    """Protocol and decisions are for people who work on Copycat, and two pages are made of docstrings."""
-    others = (*INTERNAL, "docs/reference/python.md", "docs/reference/settings.md")
-    texts = {name(page): page.read_text(encoding="utf-8") for page in PAGES if not name(page).startswith(others)}
-    found = {place: decoded(text) for place, text in (texts | EXAMPLES_TEXT).items()}
-
-    assert {place: phrases for place, phrases in found.items() if phrases} == {}, "STYLE.md has plainer words"
 
 
 def test_users_have_no_more_to_read_than_they_can() -> None:

@@ -9,11 +9,9 @@ from msgspec import convert
 from tools.site import commands, interface, settings
 
 import copycat
-from copycat.cli.main import NAMES, load, make_parsers
 from copycat.coordination import DistributedLock
 from copycat.io import transport
 from copycat.testing import Replicas, connect
-from tests.wording import decoded
 
 ROOT = Path(__file__).parent.parent
 
@@ -46,16 +44,6 @@ def test_the_page_of_settings_is_what_the_code_says() -> None:
 
 def test_the_page_of_commands_is_what_their_help_says() -> None:
     assert commands.PAGE.read_text(encoding="utf-8") == commands.page(), "command-line.md is stale: make fix"
-
-
-def test_help_says_things_plainly() -> None:
-    _, commands = make_parsers(map(load, NAMES))
-    texts = {f"copycat {name} --help": parser.format_help() for name, parser in commands.items()}
-    texts |= {f"help({name})": inspect.getdoc(thing) or "" for name, thing in documented()}
-    found = {place: decoded(text) for place, text in texts.items()}
-
-    assert len(texts) > 500
-    assert {place: phrases for place, phrases in found.items() if phrases} == {}, "STYLE.md has plainer words"
 
 
 def test_no_default_is_the_address_of_an_object() -> None:

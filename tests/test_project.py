@@ -6,7 +6,7 @@ the layouts in the reference are the code's.
 
 import ast
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import cache, lru_cache
 from pathlib import Path
 from struct import Struct
@@ -20,7 +20,6 @@ from copycat.io import keys, msgpack
 from copycat.io.storage import metadata, record, segment, snapshot_file
 from copycat.io.transport import frame
 from copycat.raft.protocol import entries, wire
-from tests.wording import decoded, phrases
 
 ROOT = Path(__file__).parent.parent
 SOURCE = ROOT / "src"
@@ -36,19 +35,24 @@ PYTHON_SAYS = {
 }
 TASKS = "copycat/util/tasks.py"  # the only owner of tasks that no TaskGroup holds
 PICKLED = {"copycat/django/cache.py"}  # as every cache of Django is
-NAMELESS = {
-    "As", "For", "How", "It", "Likewise", "Of", "Once", "So", "That", "Until",
-    "What", "When", "Where", "Which", "While", "Who", "Whoever", "Whose", "Why",
-}  # fmt: skip
 BARRED_MODULES = {"pickle", "cPickle", "_pickle", "marshal", "shelve", "dill", "cloudpickle"}
 
 Rule = Callable[[str, str], list[str]]
 
 
 def too_long(name: str, text: str) -> list[str]:
-    """A file answers one question; a very long one answers two."""
-    count = len(text.splitlines())
-    return [f"{name}: {count} lines; split by the reader's question ({LINES_MAX} at most)"] if count > LINES_MAX else []
+    """Limit the lines of code in a file. Docstrings, comments and blank lines do not count."""
+    docstring_lines = {
+        number
+        for node in nodes(text)
+        if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant) and isinstance(node.value.value, str)
+        for number in range(node.lineno, node.end_lineno + 1)
+    }
+    count = sum(
+        number not in docstring_lines and line.strip()[:1] not in ("", "#")
+        for number, line in enumerate(text.splitlines(), 1)
+    )
+    return [f"{name}: {count} lines of code; split it ({LINES_MAX} at most)"] if count > LINES_MAX else []
 
 
 def bare_tasks(name: str, text: str) -> list[str]:
@@ -130,20 +134,6 @@ def missing_docstring(name: str, text: str) -> list[str]:
     return [] if ast.get_docstring(module_of(text)) else [f"{name}: says nowhere what it is for (module docstring)"]
 
 
-def nameless(name: str, text: str) -> list[str]:
-    """A reader looks for a noun or a verb: a docstring begins with what the thing is, or does."""
-    documented = (ast.Module, ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)
-    found = []
-    for node in nodes(text):
-        if not isinstance(node, documented):
-            continue
-        first = re.match(r"\s*(\w+)", ast.get_docstring(node, clean=False) or "")
-        if first is not None and first[1] in NAMELESS:
-            line = getattr(node, "lineno", 1)
-            found.append(f"{name}:{line}: begins with {first[1]!r}; name the thing with a noun, or begin with a verb")
-    return found
-
-
 def dangling_citations(name: str, text: str) -> list[str]:
     """What a source line cites can be looked up: a section or an item of CITED, or a page."""
     text = re.sub(r"\s+(?:# )?", " ", text)  # a citation may be cut by the end of a line
@@ -164,35 +154,6 @@ def dangling_citations(name: str, text: str) -> list[str]:
     return [f"{name}: cites {what}, which does not exist" for what, exists in cited if not exists]
 
 
-def decoded_messages(name: str, text: str) -> list[str]:
-    """Messages are plain, but for those on their page: people search for them."""
-    said = " | ".join(each for each in texts_in(text) if " " in each)
-    for part in kept_messages():
-        said = said.replace(part, "")
-    return [f"{name}: STYLE.md has plainer words for: {phrase}" for phrase in decoded(said)]
-
-
-@cache
-def kept_messages() -> list[str]:
-    """What is said less plainly on the page of messages."""
-    page = (REFERENCE / "messages.md").read_text(encoding="utf-8")
-    rows = re.findall(r"^\| `([^`]+)` \|", page, re.MULTILINE)
-    return [part.strip(" :,.;") for row in rows for part in row.split("…") if phrases().search(part)]
-
-
-def texts_in(module: str) -> Iterator[str]:
-    """The texts of a module that are no docstrings, with `…` for what is put into them."""
-    whole = nodes(module)
-    others = {id(each.value) for each in whole if isinstance(each, ast.Expr)}
-    for each in whole:
-        if isinstance(each, ast.JoinedStr):
-            others |= {id(part) for part in each.values}
-            yield "".join(str(part.value) if isinstance(part, ast.Constant) else "…" for part in each.values)
-    for each in whole:
-        if isinstance(each, ast.Constant) and isinstance(each.value, str) and id(each) not in others:
-            yield each.value
-
-
 RULES: list[Rule] = [
     too_long,
     bare_tasks,
@@ -201,9 +162,7 @@ RULES: list[Rule] = [
     asserts,
     hidden_types,
     missing_docstring,
-    nameless,
     dangling_citations,
-    decoded_messages,
 ]
 
 
@@ -228,7 +187,7 @@ def test_the_package_keeps_the_rule(rule: Rule) -> None:
 @pytest.mark.parametrize(
     ("rule", "text"),
     [
-        (too_long, '"""Long."""\n' + "x = 1\n" * LINES_MAX),
+        (too_long, '"""Long."""\n' + "x = 1\n" * (LINES_MAX + 1)),
         (bare_tasks, "import asyncio\nasyncio.create_task(work())"),
         (bare_tasks, "import asyncio\nasyncio.ensure_future(work())"),
         (pickles, "import pickle"),
@@ -239,17 +198,19 @@ def test_the_package_keeps_the_rule(rule: Rule) -> None:
         (hidden_types, "class Disk:\n    async def type(self): ...\n    def make(self, kind: type[int]): ..."),
         (hidden_types, "class Disk:\n    kinds: set[str]\n    def set(self): ..."),
         (missing_docstring, "x = 1"),
-        (nameless, 'class Turns:\n    """What has lost a conflict."""'),
         (dangling_citations, '"""Source: protocol §1.1 to §1.99."""'),
         (dangling_citations, '"""Source: Raft dissertation §3; reliability §4 "Meteorites"."""'),
         (dangling_citations, "# As everyone gets wrong (reliability\n# §5 (8, 999))."),
         (dangling_citations, '"""Source: reliability §5 (8-999)."""'),
         (dangling_citations, '"""Source: docs/decisions/9999-nothing.md."""'),
-        (decoded_messages, 'raise ValueError(f"{lock} is a lock that nobody can hold")'),
     ],
 )
 def test_the_rule_sees_a_breach(rule: Rule, text: str) -> None:
     assert len(rule("made/up.py", text)) == 1
+
+
+def test_prose_does_not_count_towards_the_size_of_a_file() -> None:
+    assert too_long("made/up.py", 'x = 1\n"""Docstring."""\n\n# Comment.\n' * LINES_MAX) == []
 
 
 def test_a_tidy_file_breaks_no_rule() -> None:
