@@ -30,11 +30,13 @@ class BenchmarkError(CopycatError):
 class Options:
     """What the command line says.
 
-    seconds: length of each measurement. directory: where servers keep their data; it decides which disk is measured.
-    patience: how many seconds to wait, in all, for the machine to be quiet before measurements.
-    ceiling: a program to compare with and its first arguments, see `yardstick`; empty: without.
-    only: measure no cases but those with this in their names.
-    tiny: sizes at which nothing is learned but that it runs.
+    Attributes:
+        seconds: length of each measurement.
+        directory: where servers keep their data; it decides which disk is measured.
+        patience: how many seconds to wait, in all, for the machine to be quiet before measurements.
+        ceiling: a program to compare with and its first arguments, see `yardstick`; empty: without.
+        only: measure no cases but those with this in their names.
+        tiny: sizes at which nothing is learned but that it runs.
     """
 
     directory: Path
@@ -66,7 +68,8 @@ async def nothing() -> None:
 class Plan:
     """What is measured: the cases in order, and what comes before each round.
 
-    notes: sentences for the reader, such as which system was left out because it is not installed.
+    Attributes:
+        notes: sentences for the reader, such as which system was left out because it is not installed.
     """
 
     cases: Sequence[Case]

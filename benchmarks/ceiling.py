@@ -188,7 +188,11 @@ class Follower(Frames):
 
 
 class Leader:
-    """The first server. is_inline: it syncs on its event loop, and not beside it."""
+    """The first server.
+
+    Args:
+        is_inline: it syncs on its event loop, and not beside it.
+    """
 
     def __init__(self, store: Store, *, is_inline: bool) -> None:
         self._store = store

@@ -115,7 +115,11 @@ def job(options: Options, addresses: str, kind: str = "put", **more: Any) -> Ben
 
 @asynccontextmanager
 async def running(options: Options, kind: Callable[[Path], LocalCluster] | None = None) -> AsyncIterator[Servers]:
-    """Three servers that follow a leader; they and their data are gone afterwards. kind: None: a LocalCluster."""
+    """Three servers that follow a leader; they and their data are gone afterwards.
+
+    Args:
+        kind: None: a LocalCluster.
+    """
     with tempfile.TemporaryDirectory(prefix="copycat-benchmark-", dir=options.directory) as directory:
         cluster = (kind or LocalCluster)(Path(directory))
         try:

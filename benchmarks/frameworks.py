@@ -118,7 +118,11 @@ def repeated(call: Callable[[], object], seconds: float) -> Figures:
 
 
 def calls(place: str, of_limits: str = "") -> dict[str, Callable[[], object]]:
-    """What one process does on a system, again and again. of_limits: the place as `limits` writes it."""
+    """What one process does on a system, again and again.
+
+    Args:
+        of_limits: the place as `limits` writes it.
+    """
     from django.conf import settings
     from limits import parse
     from limits.storage import storage_from_string

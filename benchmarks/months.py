@@ -66,7 +66,11 @@ class Members(LocalCluster):
 
 
 class Shop:
-    """The load, and what is measured. client: the one that stays."""
+    """The load, and what is measured.
+
+    Args:
+        client: the one that stays.
+    """
 
     def __init__(self, cluster: LocalCluster, client: CopycatClient, orders: int) -> None:
         self.curves: dict[str, list[tuple[int, float]]] = {name: [] for names in PANELS.values() for name in names}
@@ -167,7 +171,11 @@ class Shop:
 
 
 async def serve(client: CopycatClient, first: int, mode: PersistenceMode) -> None:
-    """Some orders at once. mode: of what the client notes of itself."""
+    """Some orders at once.
+
+    Args:
+        mode: of what the client notes of itself.
+    """
     receipts = await client.create("receipts", DistributedMap[int, bytes])
     await receipts.put(-1 - first, b"", ttl=RECEIPT_SECONDS, mode=mode)
 

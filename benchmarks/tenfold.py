@@ -42,7 +42,12 @@ RESTART = Column("restart_s", "restart s", 2)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Things:
-    """What a member is filled with. add: the one with this number, by a client with a handle of `kind`. remove: all."""
+    """What a member is filled with.
+
+    Attributes:
+        add: the one with this number, by a client with a handle of `kind`.
+        remove: all.
+    """
 
     size: int
     kind: Any = DistributedMap

@@ -38,7 +38,11 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
 
 
 def case(options: Options, servers: Servers, listeners: int, in_flight: int) -> Case:
-    """Messages published by this process, heard in another. in_flight: 0 for so many a second, RATE."""
+    """Messages published by this process, heard in another.
+
+    Args:
+        in_flight: 0 for so many a second, RATE.
+    """
     how = {0: f"{RATE:,} a second", 1: "one at a time"}.get(in_flight, f"{in_flight} in flight")
     return Case(f"{how}, listeners {listeners}", lambda: measure(options, servers, listeners, in_flight))
 

@@ -53,7 +53,11 @@ OF_TOOLS: Final = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Trial:
-    """One Python, with the oldest or the newest dependencies. has_extras: whether it has more than the base."""
+    """One Python, with the oldest or the newest dependencies.
+
+    Attributes:
+        has_extras: whether it has more than the base.
+    """
 
     version: str
     python: Path

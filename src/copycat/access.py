@@ -45,7 +45,8 @@ class Record:
 class Refusal:
     """Something that a user had no right to. With permissions on it was refused; the latest time is kept.
 
-    attempt: the act of administration, such as "grant red administer"; "" for other calls.
+    Attributes:
+        attempt: the act of administration, such as "grant red administer"; "" for other calls.
     """
 
     time: datetime
@@ -68,9 +69,12 @@ class AccessLog:
 class Usage:
     """A quota, and how much of it is used now.
 
-    user: whose it is, "" for all callers without a certificate; None for that of a path. path: None for that of a user.
-    limits: 0 where there is none. used: the same four numbers; 0 where nothing is limited. refusals: how many calls it
-        has refused under the current leader.
+    Attributes:
+        user: whose it is, "" for all callers without a certificate; None for that of a path.
+        path: None for that of a user.
+        limits: 0 where there is none.
+        used: the same four numbers; 0 where nothing is limited.
+        refusals: how many calls it has refused under the current leader.
     """
 
     user: str | None
@@ -124,10 +128,11 @@ class Access:
     async def revoke_certificate(self, user: str, serial: str) -> None:
         """Revoke a certificate, by its number in hexadecimal: it is refused from now on.
 
-        user: whose it is; `member/a` for a member's. Others of the same name stay valid.
-
         A revocation cannot be undone. Until every member runs 0.10 and the level has risen, revoking the same number
         for a second user raises ConfigurationError.
+
+        Args:
+            user: whose it is; `member/a` for a member's. Others of the same name stay valid.
         """
         await self._do(Act.REVOKE_CERTIFICATE, user, serial)
 
@@ -154,13 +159,16 @@ class Access:
         """Limit how much a user, or what is stored at a path and below it, may take: `set_quota(user="orders",
         sessions=50, commands=1000)`. It replaces the former quota of the same user or path.
 
-        user: "" for all callers without a certificate, who share one. Name either this or a path.
-        entries, size_bytes: of all resources at the path together. Beyond it, commands there raise OverloadedError,
-            except those that remove data.
-        sessions: of the user. Beyond it, `open` raises OverloadedError.
-        commands: a second, on average, of the user or at the path.
-
         Without a number there is no limit; without any, the quota is removed.
+
+        Args:
+            user: "" for all callers without a certificate, who share one. Name either this or a path.
+            entries: of all resources at the path together. Beyond it, commands there raise OverloadedError, except
+                those that remove data.
+            size_bytes: of all resources at the path together. Beyond it, commands there raise OverloadedError, except
+                those that remove data.
+            sessions: of the user. Beyond it, `open` raises OverloadedError.
+            commands: a second, on average, of the user or at the path.
         """
         if (user is None) == (path is None):
             raise ConfigurationError("a quota is that of a user, or that of a path: name one of them")

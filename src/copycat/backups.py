@@ -26,8 +26,10 @@ LATE: Final = 1.25
 class BackupNote(msgspec.Struct, frozen=True, kw_only=True):
     """The cluster's note of its backups.
 
-    every_s: seconds from one backup to the next. last: when the last one was begun that succeeded, in ISO 8601; None:
-    there was none. problem: why they fail now; None: they do not.
+    Attributes:
+        every_s: seconds from one backup to the next.
+        last: when the last one was begun that succeeded, in ISO 8601; None: there was none.
+        problem: why they fail now; None: they do not.
     """
 
     every_s: float
@@ -38,7 +40,8 @@ class BackupNote(msgspec.Struct, frozen=True, kw_only=True):
 def why_no_backup(machines: "Machines", now_ms: int) -> str | None:
     """Say what is wrong with the backups, by the state of this member; None: nothing, or none are wanted.
 
-    now_ms: the time, in milliseconds since 1970.
+    Args:
+        now_ms: the time, in milliseconds since 1970.
     """
     entry = _ask(machines, CATALOG, GET, PATH)
     if entry is None or entry[1] != value.ValueMachine.type_name:

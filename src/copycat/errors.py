@@ -306,7 +306,8 @@ UNKNOWN_OPERATION = "UnknownOperation"
 def application_error(kind: str, message: str, outcome: Outcome | None = None) -> ApplicationError:
     """Make the error that a caller gets for a result that stands for an exception of this class, with this message.
 
-    outcome: None: what the error says by itself. With APPLIED it is the state machine's own, whatever its name.
+    Args:
+        outcome: None: what the error says by itself. With APPLIED it is the state machine's own, whatever its name.
     """
     if kind != UNKNOWN_OPERATION or outcome is Outcome.APPLIED:
         return ApplicationError(message, kind=kind, outcome=outcome)
@@ -384,9 +385,11 @@ class InvariantError(CopycatError):
 class DivergenceError(InvariantError):
     """Members that applied the same log hold different states; this one has stopped itself.
 
-    index: where in the log. differences: by name of the resource, the hash of this member's state and that of the
-    majority's, "" for one that has no such resource; empty when no majority agrees. dump: the file with this member's
-    state, or "".
+    Args:
+        index: where in the log.
+        differences: by name of the resource, the hash of this member's state and that of the majority's, "" for one
+            that has no such resource; empty when no majority agrees.
+        dump: the file with this member's state, or "".
     """
 
     def __init__(

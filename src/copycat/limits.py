@@ -49,8 +49,10 @@ class _FullError(Exception):
 class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, TimestampedSlidingWindow):
     """A storage of `limits`. To count a hit of a fixed window is one command.
 
-    uri: a directory, as copycat:///srv/shop/data, or servers. open: arguments of `copycat.open`. socket_timeout: the
-    seconds after which calls fail while the cluster is unreachable or silent.
+    Args:
+        uri: a directory, as copycat:///srv/shop/data, or servers.
+        open: arguments of `copycat.open`.
+        socket_timeout: the seconds after which calls fail while the cluster is unreachable or silent.
     """
 
     STORAGE_SCHEME: ClassVar[list[str]] = ["copycat"]
@@ -108,7 +110,8 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
     def incr(self, key: str, expiry: float, amount: int = 1, elastic_expiry: bool = False) -> int:
         """Count hits. The first begins a window of `expiry` seconds. The result is how many there are in it.
 
-        elastic_expiry: whether it begins again with each hit, as a strategy of `limits` 4 has it.
+        Args:
+            elastic_expiry: whether it begins again with each hit, as a strategy of `limits` 4 has it.
         """
         key = _key(key)
         ttl = _ttl(expiry)

@@ -48,8 +48,11 @@ def _draw_storm(chance: Chance[SimulatedCluster]) -> Arguments:
 
 
 def _storm(cluster: SimulatedCluster, members: tuple[str, ...], pause: float, times: float, power: float) -> None:
-    """One after another goes down and comes back at once, in the middle of elections. power: 1 when its machine stops,
-    0 when its process does."""
+    """One after another goes down and comes back at once, in the middle of elections.
+
+    Args:
+        power: 1 when its machine stops, 0 when its process does.
+    """
 
     def strike(name: str) -> None:
         cluster.crash(name, power=bool(power))
@@ -121,8 +124,13 @@ def _return_old_leader(
     cluster: SimulatedCluster, side: tuple[str, ...], other: tuple[str, ...], seconds: float, down: float, anew: float
 ) -> None:
     """A leader is cut off, with clients that write to it alone. It comes back at the very moment in which its successor
-    dies: what they wrote, and what was committed meanwhile, compete in the next election. seconds: until it is back;
-    down: until the other is; anew: 1 when it starts again as it comes back."""
+    dies: what they wrote, and what was committed meanwhile, compete in the next election.
+
+    Args:
+        seconds: until it is back
+        down: until the other is
+        anew: 1 when it starts again as it comes back.
+    """
     mend = cluster.partition(side, other)
 
     def come_back() -> None:
@@ -168,9 +176,14 @@ def _stand_still(
     """A leader whose disk is slow, and that does not reach one member, stands still; it is cut off with some clients.
     Clients change sides, and it wakes, and has yet to notice that others elected another.
 
-    turned: its side from then on. disk: seconds for each job; 0: it is as fast as ever. asleep, awake: how many seconds
-    it stands still, and is on its own after that. visit: for how many seconds more it stands still while its clients
-    reach the others, where they may begin sessions of which it knows nothing."""
+    Args:
+        turned: its side from then on.
+        disk: seconds for each job; 0: it is as fast as ever.
+        asleep: how many seconds it stands still, and is on its own after that.
+        awake: how many seconds it stands still, and is on its own after that.
+        visit: for how many seconds more it stands still while its clients reach the others, where they may begin
+            sessions of which it knows nothing.
+    """
     leader = side[0]
     everywhere = (*side, *other)
     if disk:
@@ -278,7 +291,10 @@ def _outlast(cluster: SimulatedCluster, member: str, seconds: float, cut: float)
     """A member takes a snapshot on a slow disk, and is cut off meanwhile. When it is back it may have to go on from its
     leader's, and then ends its own, of a state that is gone.
 
-    seconds: for each job of the disk, of OUTLASTING_JOBS. cut: seconds until it is back."""
+    Args:
+        seconds: for each job of the disk, of OUTLASTING_JOBS.
+        cut: seconds until it is back.
+    """
 
     def take_snapshot(name: str) -> None:
         node = cluster.nodes[name]
@@ -329,12 +345,15 @@ def _draw_forgotten(chance: Chance[SimulatedCluster]) -> Arguments | None:
 def _forget(
     cluster: SimulatedCluster, members: tuple[str, ...], kind: str, age: float, down: float, strike: float
 ) -> None:
-    """Members lose what they have acknowledged, and start as always. kind: "copy", their directories are put back to
-    what they are now, after `age` seconds; "last", the last record of each log has rotted then; "new", they are empty.
+    """Members lose what they have acknowledged, and start as always.
 
-    down: seconds until they start, or longer: until all others are there, which can tell them what they lack. strike:
-    seconds from then on until the leader dies, and another member comes back that has missed everything since `age`
-    began; 0: none of that."""
+    Args:
+        kind: "copy", their directories are put back to what they are now, after `age` seconds; "last", the last record
+            of each log has rotted then; "new", they are empty.
+        down: seconds until they start, or longer: until all others are there, which can tell them what they lack.
+        strike: seconds from then on until the leader dies, and another member comes back that has missed everything
+            since `age` began; 0: none of that.
+    """
     leader = cluster.leader()
     nodes = cluster.nodes
     hosts = {name: node.host for name, node in nodes.items()}
@@ -520,8 +539,12 @@ def _draw_silent_heir(chance: Chance[SimulatedCluster]) -> Arguments | None:
 
 
 def _hand_over_to_silence(cluster: SimulatedCluster, member: str, kind: str) -> End:
-    """Let the leader hand over to a member that falls silent at that moment, while all clients have much to do. kind:
-    "paused" or "dead". The leader itself comes to it late, so that all that has come meanwhile is taken in one turn."""
+    """Let the leader hand over to a member that falls silent at that moment, while all clients have much to do.
+
+    Args:
+        kind: "paused" or "dead". The leader itself comes to it late, so that all that has come meanwhile is taken in
+            one turn.
+    """
     node = cluster.nodes[cluster.leader()]
     silenced = cluster.nodes[member].host
     cluster.note(SILENT_HEIR, member, kind)

@@ -83,8 +83,11 @@ class Action:
 
 
 class Chance(Generic[G_co]):
-    """The chance that the arguments of a fault are drawn from: luck, and the ground as it is. length: of a fault, at
-    most."""
+    """The chance that the arguments of a fault are drawn from: luck, and the ground as it is.
+
+    Args:
+        length: of a fault, at most.
+    """
 
     def __init__(self, ground: G_co, chooser: Random, length: float) -> None:
         self.ground = ground
@@ -121,9 +124,12 @@ class Chance(Generic[G_co]):
 class Fault:
     """A kind of fault.
 
-    draw: arguments for `begin`, or None when it cannot be now. begin(ground, **arguments): do it, and return what ends
-    it. lasts: whether it has an end, no sooner than after `shortest` seconds. loses_disk: that of its `member`, for
-    good. brings: its `member` may be one more.
+    Attributes:
+        draw: arguments for `begin`, or None when it cannot be now. begin(ground, **arguments): do it, and return what
+            ends it.
+        lasts: whether it has an end, no sooner than after `shortest` seconds.
+        loses_disk: that of its `member`, for good.
+        brings: its `member` may be one more.
     """
 
     draw: Callable[[Chance[Any]], Mapping[str, Any] | None]
@@ -153,8 +159,9 @@ class Nemesis:
 
     The same calls at the same times carry out both. So repeating the drawn `actions` leaves the same trace.
 
-    faults: those that there are, by name. on_change(action, has_begun): one begins or ends. `actions`: what it has
-    done, in order.
+    Args:
+        faults: those that there are, by name. on_change(action, has_begun): one begins or ends. `actions`: what it has
+            done, in order.
     """
 
     def __init__(
@@ -182,8 +189,12 @@ class Nemesis:
     ) -> None:
         """Begin: a fault of each of these kinds, one after another, some at a time.
 
-        pause: seconds between the beginnings of two, on average. length: the most that one lasts. first: seconds until
-        the first one begins, at most. before: none begins at this time or later. times: how many begin, at most.
+        Args:
+            pause: seconds between the beginnings of two, on average.
+            length: the most that one lasts.
+            first: seconds until the first one begins, at most.
+            before: none begins at this time or later.
+            times: how many begin, at most.
         """
         ground, chance = self.ground, Chance(self.ground, chooser, length)
 

@@ -213,7 +213,11 @@ def tidy(text: str) -> str:
 
 
 def class_pair(source: ast.ClassDef, text: str, module: str) -> Iterator[str]:
-    """A class that waits; before it the one that its `start` is, if it has that. text: of the file."""
+    """A class that waits; before it the one that its `start` is, if it has that.
+
+    Args:
+        text: of the file.
+    """
     name = source.name
     types = "".join(
         ast.unparse(each).removeprefix("Generic") for each in source.bases if "Generic" in ast.unparse(each)
@@ -351,7 +355,11 @@ def indented(*lines: str) -> str:
 
 
 def carried_over(function: Function, text: str) -> str:
-    """The function itself, without `await`. text: of its file."""
+    """The function itself, without `await`.
+
+    Args:
+        text: of its file.
+    """
     own = dedent(ast.get_source_segment(text, function, padded=True) or "")
     doc = ast.get_docstring(ast.parse(own).body[0], clean=False)  # type: ignore[arg-type]  # a function
     own = own.replace(f'"""{doc}"""', indented(quoted(doc)).lstrip())

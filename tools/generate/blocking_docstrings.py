@@ -62,12 +62,17 @@ def without_await(doc: str, width: int) -> str:
 
 
 def filled(paragraph: str, width: int) -> str:
-    """The paragraph, in lines that are no wider. Raises ValueError for parameters, each of which has its own."""
+    """Rewrap a paragraph, or the items of a section such as `Args:`, if a line is wider than `width`."""
     if max(map(len, paragraph.split("\n"))) <= width:
         return paragraph
-    if re.search(r"^\w+: ", paragraph, re.MULTILINE):
-        raise ValueError(f"too wide: say it in fewer words:\n{paragraph}")
-    return fill(paragraph, width)
+    if not re.match(r"\w+:\n", paragraph):
+        return fill(paragraph, width, break_on_hyphens=False)
+    title, *items = re.split(r"\n {4}(?=\S)", paragraph)
+    continuation = " " * (4 if title in ("Returns:", "Yields:") else 8)
+    rewrapped = (
+        fill(" ".join(item.split()), width, initial_indent=" " * 4, subsequent_indent=continuation) for item in items
+    )
+    return "\n".join([title, *rewrapped])
 
 
 def pattern(phrase: str) -> str:

@@ -86,8 +86,10 @@ class PathTransport:
 class SharedMachine:
     """Processes by name, each with one Copycat on the shared directory; begin them with `client`.
 
-    resources: classes of your own to allow. keepers: whether a keeper holds once there are several processes, as it
-    does for real where there are no such classes. `problems`: what happened that must not.
+    Args:
+        resources: classes of your own to allow.
+        keepers: whether a keeper holds once there are several processes, as it does for real where there are no such
+            classes. `problems`: what happened that must not.
     """
 
     def __init__(self, seed: int = 0, resources: Iterable[Any] = (), *, keepers: bool = False) -> None:

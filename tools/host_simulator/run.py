@@ -46,7 +46,11 @@ POWER_LOSSES_MAX = DISK_FAILURES_MAX = 2  # each leaves more calls with an unkno
 
 @dataclass(slots=True, kw_only=True)
 class SharedReport:
-    """The report of a seed. `problems` are what must not be; empty: all is well. faults: what was done, by kind."""
+    """The report of a seed. `problems` are what must not be; empty: all is well.
+
+    Attributes:
+        faults: what was done, by kind.
+    """
 
     seed: int
     problems: list[str] = field(default_factory=list)

@@ -93,8 +93,9 @@ class LastMishaps:
 class MemberSteps(Trace):
     """Numbers what members do, and lets mishaps happen to them.
 
-    forgetful: gets the members that lose data, and whether each was the last leader then. seen: the situations in which
-    mishaps were offered; None: they are offered again.
+    Args:
+        forgetful: gets the members that lose data, and whether each was the last leader then.
+        seen: the situations in which mishaps were offered; None: they are offered again.
     """
 
     def __init__(

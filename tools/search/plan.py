@@ -66,10 +66,14 @@ class Plan:
 
 @dataclass(slots=True, kw_only=True)
 class PlanOutcome:
-    """The end of a run. problem: what must not be; "" when all is well. branches: the mishaps that could come next.
+    """The end of a run.
 
-    steps: how many there were. is_merged: it came to a state from which others went on before. alike: how
-    many mishaps are left out of `branches`, because others were in the same situation before.
+    Attributes:
+        problem: what must not be; "" when all is well.
+        branches: the mishaps that could come next.
+        steps: how many there were.
+        is_merged: it came to a state from which others went on before.
+        alike: how many mishaps are left out of `branches`, because others were in the same situation before.
     """
 
     problem: str = ""

@@ -30,7 +30,11 @@ GROUNDS: Final[dict[str, tuple[Play, tuple[str, ...]]]] = {
 
 @dataclass(slots=True)
 class SearchPart:
-    """The results of all plans that begin in the same way. findings: the first plan of each kind, and its problem."""
+    """The results of all plans that begin in the same way.
+
+    Attributes:
+        findings: the first plan of each kind, and its problem.
+    """
 
     begins: str
     schedules: int = 0
@@ -126,8 +130,10 @@ def search(
 ) -> tuple[SearchPart, int]:
     """Explore all plans with up to so many mishaps. Returns what came of them, and how many parts are left.
 
-    seconds: after which no part is begun. folder: has a file that
-    says what is done; None: nothing is kept. tell: called with each part.
+    Args:
+        seconds: after which no part is begun.
+        folder: has a file that says what is done; None: nothing is kept.
+        tell: called with each part.
     """
     plans = first_mishaps(ground, workload, choice)
     whole = SearchPart(f"{ground} {workload}", schedules=1)

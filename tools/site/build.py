@@ -58,7 +58,11 @@ FORWARD: Final = """\
 
 
 class Site:
-    """The pages of the site, in the making. folder: for them, and for the settings of the tool."""
+    """The pages of the site, in the making.
+
+    Args:
+        folder: for them, and for the settings of the tool.
+    """
 
     def __init__(self, folder: Path) -> None:
         self._pages = folder / "pages"
@@ -161,7 +165,11 @@ def place_of(source: str) -> str:
 
 
 def api_page(name: str, members: tuple[str, ...]) -> str:
-    """The page of a module. members: those that are documented; none: all that it offers."""
+    """The page of a module.
+
+    Args:
+        members: those that are documented; none: all that it offers.
+    """
     chosen = f"    options:\n      members: {json.dumps(members)}\n" if members else ""
     return f"# {name}\n\n::: {name}\n{chosen}"
 

@@ -1,30 +1,9 @@
-"""Has the API pages show the `name: what it is` lines of docstrings as lists. `build` names it in the settings."""
+"""Griffe extensions that expose the signatures of constructors which are generated at run time."""
 
-import re
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import griffe
-
-_ITEM = re.compile(r"^(\w+(?:, \w+)*): ", re.MULTILINE)
-_WITHIN = re.compile(r"(?<=\.)\s(\w+): ")
-_PLAIN = ("Raises", "Returns", "Source")
-
-
-class Lists(griffe.Extension):
-    def on_object(self, *, obj: griffe.Object, **_: Any) -> None:
-        if obj.docstring is not None:
-            named = {each.name for each in obj.parameters} if isinstance(obj, griffe.Function) else obj.members.keys()
-            paragraphs = obj.docstring.value.split("\n\n")
-            obj.docstring.value = "\n\n".join(_listed(each, named) for each in paragraphs)
-
-
-def _listed(paragraph: str, named: Collection[str]) -> str:
-    """The paragraph as a list, if it begins with an item. named: what may also begin one within a line."""
-    if not _ITEM.match(paragraph) or paragraph.startswith(_PLAIN):
-        return paragraph
-    apart = _WITHIN.sub(lambda found: f"\n{found[1]}: " if found[1] in named else found[0], paragraph)
-    return _ITEM.sub(lambda found: f"- **`{found[1]}`**: ", apart)
 
 
 class DataStructs(griffe.Extension):

@@ -248,7 +248,11 @@ def code(names: Iterable[str]) -> str:
 
 
 def line_of(module: str, name: str, thing: Any, twin: Any) -> str:
-    """What the page says of a name. twin: the same thing with `await`, if this is without; else None."""
+    """What the page says of a name.
+
+    Args:
+        twin: the same thing with `await`, if this is without; else None.
+    """
     if is_provisional(module, name):
         is_marked = module.startswith(PROVISIONAL)  # as a whole
         return f"- **`{name}`**{'' if is_marked else ' (provisional)'}: {sentence(module, name, thing)}"
@@ -274,7 +278,12 @@ def names_in(module: str) -> Iterator[tuple[str, Any]]:
 
 
 def section(module: str, known: dict[int, str], awaited: dict[str, Any]) -> str:
-    """The names of a module. known: in which module each thing was before. awaited: what was there, by name."""
+    """The names of a module.
+
+    Args:
+        known: in which module each thing was before.
+        awaited: what was there, by name.
+    """
     lines = []
     again = dict[str, list[str]]()
     for name, thing in names_in(module):

@@ -59,7 +59,11 @@ arguments only, and two variables: `COPYCAT_TLS`, the file of `tls=`, and `COPYC
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Argument:
-    """An argument in Python. owner: of what."""
+    """An argument in Python.
+
+    Attributes:
+        owner: of what.
+    """
 
     name: str
     owner: str

@@ -69,8 +69,9 @@ class Certificates:
 class SoakCluster(ChaosServers):
     """The servers of a chaos run, without proxies: those would cost more CPU time than the load.
 
+    Attributes: peak_mib: The peak resident memory of each member, over all its processes. Empty without /proc.
+
     Attributes:
-        peak_mib: The peak resident memory of each member, over all its processes. Empty without /proc.
         snapshots: The number of snapshots that each member has logged.
     """
 

@@ -70,8 +70,9 @@ class Load:
 
     Call `prepare` first. Then repeat the steps, each in a task of its own, and finally call `verify`.
 
+    Attributes: counts: How often each ingredient has happened.
+
     Attributes:
-        counts: How often each ingredient has happened.
         tolerated: The number of transient errors, by type.
     """
 

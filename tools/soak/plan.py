@@ -7,8 +7,9 @@ from dataclasses import dataclass
 class Plan:
     """The parameters of a run. Intervals are in seconds; a short run shortens them so that everything still happens.
 
+    Attributes: seconds: The duration of the load, without the time to fill the cluster and to verify it.
+
     Attributes:
-        seconds: The duration of the load, without the time to fill the cluster and to verify it.
         scale: The factor for all sizes; 1 is 500,000 entries in 3,000 maps.
         seed: Chooses the keys, and the followers to kill. Timing still differs between runs.
     """

@@ -40,10 +40,11 @@ class Access(Wrapper):
     def revoke_certificate(self, user: str, serial: str) -> None:
         """Revoke a certificate, by its number in hexadecimal: it is refused from now on.
 
-        user: whose it is; `member/a` for a member's. Others of the same name stay valid.
-
         A revocation cannot be undone. Until every member runs 0.10 and the level has risen, revoking the same number
         for a second user raises ConfigurationError.
+
+        Args:
+            user: whose it is; `member/a` for a member's. Others of the same name stay valid.
         """
         return self._wait(self._awaited.revoke_certificate, user, serial)
 
@@ -68,13 +69,16 @@ class Access(Wrapper):
         """Limit how much a user, or what is stored at a path and below it, may take: `set_quota(user="orders",
         sessions=50, commands=1000)`. It replaces the former quota of the same user or path.
 
-        user: "" for all callers without a certificate, who share one. Name either this or a path.
-        entries, size_bytes: of all resources at the path together. Beyond it, commands there raise OverloadedError,
-            except those that remove data.
-        sessions: of the user. Beyond it, `open` raises OverloadedError.
-        commands: a second, on average, of the user or at the path.
-
         Without a number there is no limit; without any, the quota is removed.
+
+        Args:
+            user: "" for all callers without a certificate, who share one. Name either this or a path.
+            entries: of all resources at the path together. Beyond it, commands there raise OverloadedError, except
+                those that remove data.
+            size_bytes: of all resources at the path together. Beyond it, commands there raise OverloadedError, except
+                those that remove data.
+            sessions: of the user. Beyond it, `open` raises OverloadedError.
+            commands: a second, on average, of the user or at the path.
         """
         return self._wait(
             self._awaited.set_quota,

@@ -112,8 +112,9 @@ class MapMirror(EntriesMirror["collections.MapMirror[K, V]"], Mapping[K, V]):
         and use nothing but what it is given, so it sees each state, however briefly it lasts, but for those that a gap
         has swallowed.
 
-        timeout: in seconds; 0: not at all; None, the default: no limit. Raises QueryTimeoutError, what `condition`
-        raises, and why the copy is no longer updated.
+        Args:
+            timeout: in seconds; 0: not at all; None, the default: no limit. Raises QueryTimeoutError, what `condition`
+                raises, and why the copy is no longer updated.
         """
         self._bridge.wait(self._awaited.wait_for, condition, timeout=timeout)
 
@@ -162,7 +163,8 @@ class ValueMirror(Mirror["atomic.ValueMirror[V]"], Generic[V]):
         """Wait until `condition(value)` is true: `local.wait_for(lambda price: price == 3)`. It is asked now, and for
         every value that this copy shows, on the thread that follows the value: it must be quick.
 
-        timeout: in seconds; 0: not at all; None, the default: no limit. Raises QueryTimeoutError, what `condition`
-        raises, and what reading does.
+        Args:
+            timeout: in seconds; 0: not at all; None, the default: no limit. Raises QueryTimeoutError, what `condition`
+                raises, and what reading does.
         """
         self._bridge.wait(self._awaited.wait_for, condition, timeout=timeout)

@@ -32,8 +32,10 @@ class Team(PlainScope, MapMirror[str, V]):
     def owner(self, thing: object) -> str | None:
         """The member that a thing falls to, such as "shard-7": the same for all who see the same members.
 
-        When a member comes or goes, only what falls to it changes hands. thing: what can be a key of a map. None: there
-        is no member just now.
+        When a member comes or goes, only what falls to it changes hands.
+
+        Args:
+            thing: what can be a key of a map. None: there is no member just now.
         """
         self._copy()
         return self._team.owner(thing)
@@ -45,9 +47,12 @@ class Team(PlainScope, MapMirror[str, V]):
     def wait_for(self, condition: Callable[[group.Team[V]], object], *, timeout: Timeout = ...) -> None:
         """Wait until `condition(team)` is true: `team.wait_for(lambda team: len(team) >= 3)`.
 
-        It is asked now and whenever a member comes or goes, on the thread that follows them: it must be quick, and use
-        nothing but what it is given. timeout: in seconds; None, the default: no limit. Raises QueryTimeoutError,
-        what `condition` raises, and why the copy is no longer updated.
+        It is asked now and whenever a member comes or goes, on the thread that follows them: it must be quick, and
+        use nothing but what it is given.
+
+        Args:
+            timeout: in seconds; None, the default: no limit. Raises QueryTimeoutError, what `condition` raises, and why
+                the copy is no longer updated.
         """
         self._bridge.wait(self._team.wait_for, condition, timeout=timeout)
 

@@ -156,7 +156,11 @@ class CopycatChannel(virtual.Channel):
         return prepared
 
     def queue_declare(self, queue: str | None = None, passive: bool = False, **options: Any) -> Any:
-        """Declare a queue; passive: only ask how many messages it has. Raises ChannelError if there is none then."""
+        """Declare a queue;
+
+        Args:
+            passive: only ask how many messages it has. Raises ChannelError if there is none then.
+        """
         queue = _text(queue)
         if passive and queue and self._has_queue(queue):
             return queue_declare_ok_t(queue, self._size(queue), 0)
@@ -420,7 +424,11 @@ class CopycatChannel(virtual.Channel):
         return self._queues.call(path, lambda queue: self._loop.wait(lambda: self._consuming().get(queue)))
 
     def basic_get(self, queue: str, no_ack: bool = False, **options: Any) -> Any:
-        """The next message of a queue, or None. no_ack: it is done at once."""
+        """The next message of a queue, or None.
+
+        Args:
+            no_ack: it is done at once.
+        """
         message = super().basic_get(_text(queue), no_ack, **options)
         if message is not None and no_ack:
             self.basic_ack(message.delivery_tag)

@@ -64,11 +64,14 @@ class Settled(enum.Enum):
 class Consumer:
     """Lives on the loop of the Copycat whose queues it consumes.
 
-    arrive: called with the name of a queue and a message, as each arrives. fail: called with what ends the consuming.
-    attempts: how often a message is delivered before it is set aside. room: for how many there is room where they
-    arrive, counting those that are done until that is stored. is_first: whether no other worker has told of what was
-    set aside, by its path and id. parts: finds those of the queue at a path, if it has any. lose: called, on a thread,
-    with a message whose body has gone.
+    Args:
+        arrive: called with the name of a queue and a message, as each arrives.
+        fail: called with what ends the consuming.
+        attempts: how often a message is delivered before it is set aside.
+        room: for how many there is room where they arrive, counting those that are done until that is stored.
+        is_first: whether no other worker has told of what was set aside, by its path and id.
+        parts: finds those of the queue at a path, if it has any.
+        lose: called, on a thread, with a message whose body has gone.
     """
 
     def __init__(
@@ -114,8 +117,9 @@ class Consumer:
     def consume(self, name: str, queues: Sequence[Queue], order: Any) -> None:
         """Add a queue. The consumer takes no messages until the next `request`.
 
+        Args: name: The name of the queue.
+
         Args:
-            name: The name of the queue.
             queues: Its priority levels, the most urgent first.
             order: A cycle of `kombu.utils.scheduling`, which decides from which queue to take next.
         """

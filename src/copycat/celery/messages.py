@@ -87,8 +87,9 @@ def delay_of(message: Message) -> float:
 def ttl_of(message: Message, queue_ttl: float | None, delay: float) -> float | None:
     """Return the seconds for which a queue keeps a message, or None for no limit.
 
+    Args: message: The message, which may have an `expiration`.
+
     Args:
-        message: The message, which may have an `expiration`.
         queue_ttl: The `message_ttl` of its queue.
         delay: The delay of the message. Its lifetime begins when that is over.
     """

@@ -54,8 +54,9 @@ def parts_path(path: str) -> str:
 class Queues:
     """The stored queues, as one connection uses them. Any thread may call the methods that are not coroutines.
 
+    Args: place: Returns the location, with the timeouts that apply to this process now.
+
     Args:
-        place: Returns the location, with the timeouts that apply to this process now.
         declared: The queues that the connection has declared. Others may have declared them with more levels.
     """
 
@@ -77,8 +78,9 @@ class Queues:
     def paths(self, queue: str, *, at_least: int = 0) -> list[str]:
         """Return the paths of the levels of a queue that exist, the most urgent first.
 
+        Args: queue: The name of the queue.
+
         Args:
-            queue: The name of the queue.
             at_least: The number of levels, from the lowest, to include even if they do not exist.
         """
         paths = [self._path(queue, level) for level in range(LEVELS_MAX)]
@@ -108,14 +110,15 @@ class Queues:
     def put(self, queue: str, message: Message, *, delay: float, confirm: bool) -> None:
         """Store a message. As in RabbitMQ, a higher priority is more urgent.
 
-        Args:
-            queue: The name of the queue.
-            message: A result of `to_stored`.
-            delay: The seconds before which no worker gets it.
-            confirm: Whether to wait until it is on disk.
+        Args: queue: The name of the queue.
 
         Raises:
             TooLargeError: The body or the headers are too large.
+
+        Args:
+            message: A result of `to_stored`.
+            delay: The seconds before which no worker gets it.
+            confirm: Whether to wait until it is on disk.
         """
         declared = self._declared.get(queue) or Declaration()
         priority = min(priority_of(message), declared.max_priority)

@@ -276,12 +276,13 @@ class Backend(KeyValueStoreBackend):
     ) -> Any:
         """Wait until a task is done, also through an outage, and return what is stored for it.
 
-        Args:
-            on_interval: Called after each pause. Celery raises from it when an earlier task of a chain has failed.
-            on_message: Called with each state of the task, such as its progress.
+        Args: on_interval: Called after each pause. Celery raises from it when an earlier task of a chain has failed.
 
         Raises:
             celery.exceptions.TimeoutError: The time is up. If there is an outage, the message names its cause.
+
+        Args:
+            on_message: Called with each state of the task, such as its progress.
         """
         deadline = _deadline_after(timeout)
         ((_, meta),) = self._watch([task_id], self._read_one, deadline, interval, on_interval, on_message)

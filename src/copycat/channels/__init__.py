@@ -34,8 +34,9 @@ _log = logging.getLogger(__name__)
 class Layer(BaseChannelLayer):
     """A channel layer on a directory or on servers.
 
+    Args: location: A directory, or the URL of servers.
+
     Args:
-        location: A directory, or the URL of servers.
         open: Further arguments of `copycat.open`.
         expiry: The seconds after which an unread message is removed.
         capacity: The number of messages that a channel holds.

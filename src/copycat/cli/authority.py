@@ -77,7 +77,8 @@ class Authority:
     def issue(self, role: Role, name: str, now: datetime, days: float = DAYS, *, host: str = "") -> bytes:
         """A new key, its certificate for this member or user, and the authority's own: what `tls=` takes.
 
-        host: where other programs than Copycat's reach it, which compare that; "": it says none.
+        Args:
+            host: where other programs than Copycat's reach it, which compare that; "": it says none.
         """
         key = ec.generate_private_key(ec.SECP256R1())
         until = min(now + timedelta(days=days), self.certificate.not_valid_after_utc)

@@ -183,7 +183,9 @@ FAILURES_TOLD: Final = 2
 class BackupSchedule:
     """Backups in `directory`, every `every_s` seconds, of which the newest `keep` stay.
 
-    take: writes a backup to a path. tell: lets the cluster know. Both raise CopycatError when they cannot.
+    Args:
+        take: writes a backup to a path.
+        tell: lets the cluster know. Both raise CopycatError when they cannot.
     """
 
     def __init__(

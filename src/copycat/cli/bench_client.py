@@ -28,11 +28,13 @@ Map = DistributedMap[str, bytes]
 class BenchJob:
     """The work of one client process: `kind` is "put" or "get"; `client` numbers the processes that work at once.
 
-    in_flight: operations under way, of all its sessions together.
-    keys: how many it writes and reads, at random. They are written before, if it gets or `fill` says so.
-    sharing: whether its sessions share a connection, as those of one loop do by themselves.
-    tls: as for CopycatClient.
-    maps: how many maps they are spread over, by chance. consistency: of gets.
+    Attributes:
+        in_flight: operations under way, of all its sessions together.
+        keys: how many it writes and reads, at random. They are written before, if it gets or `fill` says so.
+        sharing: whether its sessions share a connection, as those of one loop do by themselves.
+        tls: as for CopycatClient.
+        maps: how many maps they are spread over, by chance.
+        consistency: of gets.
     """
 
     members: str

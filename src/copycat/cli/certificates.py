@@ -98,10 +98,11 @@ def make(
 ) -> dict[Path, tuple[Role, str]]:
     """Write a file for each name, and make a CA if there is none; returns whose each file is.
 
-    hosts: of members; one that is renewed keeps the host that its file names, and `b.2` that of `b`.
-
     Raises ConfigurationError, before anything is written, for files that are there already, or with `renew` are not;
     for a CA that cannot be used; and when the package `cryptography` is missing.
+
+    Args:
+        hosts: of members; one that is renewed keeps the host that its file names, and `b.2` that of `b`.
     """
     try:
         from copycat.cli.authority import KEY_FILE, Authority, host_in, write_secret

@@ -59,10 +59,12 @@ class SettingError(ConfigurationError):
 class Setting(Struct, frozen=True, kw_only=True):
     """One setting. `parse` reads its text and raises ValueError, whose message says what it should be.
 
-    is_switch: a flag without a value, True when given. is_list: may be repeated, and holds several parted by commas.
-    In a file, a list stands for its parts with commas between them.
-    is_daring: a switch that lets a command destroy something. The command says so when the environment sets it.
-    unless: a switch with which a required one may be missing; it stands before this one.
+    Attributes:
+        is_switch: a flag without a value, True when given.
+        is_list: may be repeated, and holds several parted by commas. In a file, a list stands for its parts with commas
+            between them.
+        is_daring: a switch that lets a command destroy something. The command says so when the environment sets it.
+        unless: a switch with which a required one may be missing; it stands before this one.
     """
 
     name: str
@@ -376,7 +378,8 @@ KNOWN = frozenset({*vars(logging.makeLogRecord({})), "message", "asctime", "task
 class TextFormatter(logging.Formatter):
     """Leaves out the trace of errors that tell a person what to do; a bug's is kept.
 
-    settings: of the command, whose flags are named instead of arguments.
+    Args:
+        settings: of the command, whose flags are named instead of arguments.
     """
 
     def __init__(self, settings: Sequence[Setting] = ()) -> None:
@@ -396,7 +399,9 @@ class TextFormatter(logging.Formatter):
 class JsonFormatter(logging.Formatter):
     """Gives `time`, `level`, `event` (null for most), `member`, `message`, and all else in `extra`.
 
-    member: whose log it is. One that a line speaks of is in `extra`. settings: as for TextFormatter.
+    Args:
+        member: whose log it is. One that a line speaks of is in `extra`.
+        settings: as for TextFormatter.
     """
 
     def __init__(self, member: str, settings: Sequence[Setting] = ()) -> None:
@@ -497,9 +502,11 @@ class Subcommand(Struct, frozen=True, kw_only=True):
     The function is given every setting and argument, and returns the exit status. Raises CopycatError, whose message is
     printed, for exit status 1, or 3 when it means that a cluster gave no answer.
 
-    summary: one line; a command without one is not listed. epilog: an example, and what the exit statuses mean.
-    prefix: of the settings' names in the environment.
-    runs_program: what stands after -- is a program with its arguments, and reaches `run` as `options.program`.
+    Attributes:
+        summary: one line; a command without one is not listed.
+        epilog: an example, and what the exit statuses mean.
+        prefix: of the settings' names in the environment.
+        runs_program: what stands after -- is a program with its arguments, and reaches `run` as `options.program`.
     """
 
     summary: str = ""
@@ -531,7 +538,9 @@ class Subcommand(Struct, frozen=True, kw_only=True):
 def tell(options: Namespace, text: str, facts: object, to: TextIO | None = None) -> int:
     """Print a result at once: a text for a person, or these facts as JSON for a program. Returns the exit status 0.
 
-    to: instead of stdout."""
+    Args:
+        to: instead of stdout.
+    """
     print(json.dumps(facts) if options.json else text, file=to, flush=True)
     return 0
 

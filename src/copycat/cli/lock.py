@@ -272,9 +272,10 @@ class Program:
     the group of this process, as the shell set it. When the program uses the terminal, the kernel stops it, and this
     process hands the terminal over. So the program may ask for a password, and a pager behind a pipe works as well.
 
-    patience: seconds from SIGTERM to SIGKILL, when it has to end.
-
     Made on an event loop of the main thread. Raises OSError when it cannot be started.
+
+    Args:
+        patience: seconds from SIGTERM to SIGKILL, when it has to end.
     """
 
     def __init__(self, arguments: list[str], environment: Mapping[str, str], patience: float) -> None:

@@ -43,8 +43,12 @@ SHOWN_MAX: Final = 3
 
 
 class PathClaims(NamedTuple):
-    """The claims at a path, held and waiting. Of many, only the first are in the lists. holding, waiting: None where
-    this user may not know."""
+    """The claims at a path, held and waiting. Of many, only the first are in the lists.
+
+    Attributes:
+        holding: None where this user may not know.
+        waiting: None where this user may not know.
+    """
 
     path: str
     type_name: str
@@ -261,7 +265,13 @@ def queue(options: Namespace) -> int:
 
 
 class ItemState(NamedTuple):
-    """The way to show items of one state. fields: what they have in JSON besides. heads, cells: the same for people."""
+    """The way to show items of one state.
+
+    Attributes:
+        fields: what they have in JSON besides.
+        heads: the same for people.
+        cells: the same for people.
+    """
 
     title: str
     fields: tuple[str, ...]

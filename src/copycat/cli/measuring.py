@@ -36,7 +36,8 @@ Figures = dict[str, Any]
 class Load:
     """Keeps so many operations under way: each one that ends starts the next.
 
-    starts: what starts an operation; where there are several, each has its share of those under way.
+    Args:
+        starts: what starts an operation; where there are several, each has its share of those under way.
     """
 
     def __init__(self, starts: Sequence[Start], in_flight: int) -> None:
@@ -181,7 +182,9 @@ async def measure_each(
 ) -> tuple[list[Figures], Usage]:
     """Let these clients, just spawned, work at once. What each found, and what the servers used meanwhile.
 
-    servers: process ids by member, of those whose CPU can be read. begin: called when the clients get their GO.
+    Args:
+        servers: process ids by member, of those whose CPU can be read.
+        begin: called when the clients get their GO.
     """
     try:
         await asyncio.gather(*(expect(client, READY) for client in clients))

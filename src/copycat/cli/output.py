@@ -82,10 +82,11 @@ class StderrHandler(logging.StreamHandler[TextIO]):
 class BackgroundWriter(io.RawIOBase):
     """A binary file whose writes never block. A thread passes them on to a descriptor, which is never closed.
 
+    Args: descriptor: Where the thread writes.
+
     Args:
-        descriptor: Where the thread writes.
-        on_dropped: Called on that thread with the number of dropped lines, before the next line is written. It
-            returns what to write in their place.
+        on_dropped: Called on that thread with the number of dropped lines, before the next line is written. It returns
+            what to write in their place.
     """
 
     def __init__(self, descriptor: int, on_dropped: Callable[[int], bytes]) -> None:

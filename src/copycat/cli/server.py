@@ -105,12 +105,14 @@ def option(kind: Any, name: str, *, flag: str = "", usual: str = "", **given: An
     """Make the setting for an option of a class: with its default, its range, and what the docstring says of it, up to
     the first full stop. Sizes are in MiB here.
 
-    flag: its name here, if that is another. usual: what holds without the flag, where that is no number. given: as of
-    Setting.
+    Args:
+        flag: its name here, if that is another.
+        usual: what holds without the flag, where that is no number.
+        given: as of Setting.
     """
     declared = signature(kind).parameters[name]
     default = None if usual or declared.default is declared.empty else declared.default
-    found = re.search(rf"(?:\n *|\. ){name}: (.+?)\.(?:\s|$)", kind.__doc__ or "", re.DOTALL)
+    found = re.search(rf"\n *{name}: (.+?)\.(?:\s|$)", kind.__doc__ or "", re.DOTALL)
     text = " ".join(found[1].split()) if found else ""  # there is none with python -OO
     text = re.sub(r"`(\w+)`", lambda other: f"--{other[1].replace('_', '-')}", text)
     flag = flag or name.removesuffix("_ms").replace("_", "-")
@@ -416,11 +418,14 @@ class SharedService(Service):
 
 class HaltedService(Service):
     """The rest of a server whose member was removed or has halted: it lives, is not ready, and says `why`, over HTTP
-    and to clients. address: where the member listened.
+    and to clients.
 
     Whatever starts containers starts them again at once when they end, and shows little more than that they do. So this
     stays for a while, without the directory. Then it ends, and the server may start in earnest: an operator may have
     repaired what was wrong, for example removed the member whose volume was lost.
+
+    Args:
+        address: where the member listened.
     """
 
     def __init__(self, options: Namespace, why: str, address: Address | None) -> None:
@@ -601,8 +606,10 @@ def is_same(name: str, own: str) -> bool:
 def choose(own: str, before: str | None, answers: Answers) -> tuple[str, bool]:
     """The id for a directory that belongs to no cluster yet, and whether to ask to be let in.
 
-    before: whose directory it is already; None for an empty one. answers: what the other members say of themselves.
-    Raises ConfigurationError when they do not speak with this one any more.
+    Args:
+        before: whose directory it is already; None for an empty one.
+        answers: what the other members say of themselves. Raises ConfigurationError when they do not speak with this
+            one any more.
     """
     formed = [answer for answer in answers.values() if has_answered(answer) and answer.get("cluster_id")]
     if not formed:

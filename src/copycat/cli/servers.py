@@ -42,8 +42,9 @@ def reached(options: Namespace) -> AbstractAsyncContextManager[Way]:
 def servers_of(named: str, tls: TlsSource | None) -> Way:
     """The members that are named.
 
-    named: addresses, or what `copycat.open` takes. Raises SettingError for neither; ConnectError for a directory
-    that no process has open, or one that does not share it.
+    Args:
+        named: addresses, or what `copycat.open` takes. Raises SettingError for neither; ConnectError for a directory
+            that no process has open, or one that does not share it.
     """
     place = place_named(named)
     if isinstance(place, Servers):

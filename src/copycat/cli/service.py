@@ -15,7 +15,11 @@ from copycat.cli.at_once import SIGNALS, end_at_once
 
 
 class Service:
-    """Subclass, with `begin` and `end`. until_eof: the end of stdin ends it, too."""
+    """Subclass, with `begin` and `end`.
+
+    Args:
+        until_eof: the end of stdin ends it, too.
+    """
 
     def __init__(self, *, until_eof: bool) -> None:
         self._until_eof = until_eof

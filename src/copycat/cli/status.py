@@ -168,8 +168,9 @@ READY_ROLES = ("leader", "follower", "passive")
 def why_not_ready(cluster: Mapping[str, Any], commit_index: int) -> str | None:
     """Explain what keeps a member from serving; None when every one does.
 
-    commit_index: where the leader stood a while ago. Those of releases that do not say whether they are ready must have
-    come as far.
+    Args:
+        commit_index: where the leader stood a while ago. Those of releases that do not say whether they are ready must
+            have come as far.
     """
     if cluster["leader"] is None:
         return f"there is no leader: {cluster['why_no_leader']}"

@@ -42,7 +42,12 @@ TOKENS_OF_ONE_INDEX: Final = 1 << 16
 
 
 class PoolClaim(Claim):
-    """A claim. terms: what it asks for. token: that of its grant; 0 while it waits."""
+    """A claim.
+
+    Args:
+        terms: what it asks for.
+        token: that of its grant; 0 while it waits.
+    """
 
     __slots__ = ("terms", "token")
 
@@ -57,8 +62,10 @@ class _Holdings(dict[int, dict[Key, PoolClaim]], Derived):
 
 
 class PoolMachine(LineMachine[PoolClaim]):
-    """A pool. Subclass with a name, and define what there is to hold. frees: whether what is taken is removed in the
-    end, so that members short of memory accept claims, too.
+    """A pool. Subclass with a name, and define what there is to hold.
+
+    Attributes:
+        frees: whether what is taken is removed in the end, so that members short of memory accept claims, too.
     """
 
     frees: ClassVar[bool] = False

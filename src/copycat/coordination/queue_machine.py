@@ -80,11 +80,15 @@ WHY_MAX: Final = 500
 
 
 class QueueItem(Struct, gc=False):
-    """Something that is to be done. attempts: how often it was taken. due: log time before which it may not be.
-    since: log time at which it was put, taken or returned, whichever was last; UNKNOWN_AGE before version 4.
+    """Something that is to be done.
 
     Every change makes another, so that a snapshot is a copy of the dict. The collector passes over it: there may be
     very many.
+
+    Attributes:
+        attempts: how often it was taken.
+        due: log time before which it may not be.
+        since: log time at which it was put, taken or returned, whichever was last; UNKNOWN_AGE before version 4.
     """
 
     value: bytes
@@ -536,7 +540,11 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         return self._show_items(((claim.terms[2], claim.session.id) for claim in self._held.values()), limit)
 
     def _show_items(self, found: Iterable[tuple[int, int]], limit: int) -> list[Any]:
-        """A page of items. found: the id of each, and what ends its row."""
+        """A page of items.
+
+        Args:
+            found: the id of each, and what ends its row.
+        """
         page: list[Any] = []
         size = 0
         now = self._executor.time
@@ -679,8 +687,11 @@ class ItemMarks:
     An id belongs to one item at a time. It counts while that waits or is being done, and then for as long as the item
     says. The time to live has a timer while the item waits; who has taken it keeps it.
 
-    expire, forget: methods of the state machine. They are called with a place when that item's time to live is over,
-    and with an id when it counts no longer: for `remove` and `forget`.
+    Args:
+        expire: methods of the state machine. They are called with a place when that item's time to live is over, and
+            with an id when it counts no longer: for `remove` and `forget`.
+        forget: methods of the state machine. They are called with a place when that item's time to live is over, and
+            with an id when it counts no longer: for `remove` and `forget`.
     """
 
     def __init__(self, expire: Callable[[int], None], forget: Callable[[bytes], None]) -> None:

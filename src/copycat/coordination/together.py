@@ -30,8 +30,9 @@ E = TypeVar("E", bound=Grant)
 class HeldTogether(AsyncScope, Generic[R]):
     """A scope around other scopes, with one body.
 
-    enter: enters them one after the other, and appends each at once to the list that it is given. Its result is what
-    the body gets.
+    Args:
+        enter: enters them one after the other, and appends each at once to the list that it is given. Its result is
+            what the body gets.
     """
 
     def __init__(self, enter: Callable[[list[HeldScope[Any]]], Awaitable[R]]) -> None:
@@ -107,14 +108,15 @@ def hold_all(*scopes: HeldScope[Any], timeout: float | None = ...) -> HeldTogeth
 def hold_all(*scopes: HeldScope[Any], timeout: float | None = None) -> HeldTogether[tuple[Any, ...]]:
     """A scope that holds several locks, all or none: `async with hold_all(stock.hold(), orders.hold(7)) as held`.
 
-    scopes: of locks, read-write locks, semaphores. The body gets what each gives, in this order. Copycat always
-        acquires them in the same order, so two programs cannot deadlock, whichever order they name.
-    timeout: seconds to wait for all of them together; 0: not at all; None: no limit.
-
     When one of them is lost the body is cancelled, and LockLostError is raised.
 
     Raises ConfigurationError at once for an argument that is not a scope, and for a lock that is named twice. Entering
     raises LockTimeoutError when time is up, and NoAnswerError when the cluster did not answer, with nothing held.
+
+    Args:
+        scopes: of locks, read-write locks, semaphores. The body gets what each gives, in this order. Copycat always
+            acquires them in the same order, so two programs cannot deadlock, whichever order they name.
+        timeout: seconds to wait for all of them together; 0: not at all; None: no limit.
     """
     seconds = check_timeout(timeout, is_wait=True)
     if not scopes:

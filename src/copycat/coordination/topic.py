@@ -157,7 +157,8 @@ class DistributedTopic(Resource, Generic[M], machine=TopicMachine, instead=_INST
     ) -> Future[int]:
         """Publish. The result, once the message is committed, is how many handles it was sent to.
 
-        key: what the message is about; None: nothing in particular.
+        Args:
+            key: what the message is about; None: nothing in particular.
         """
         if key is None:
             return self.command(PUBLISH, self._encode(message), timeout=timeout, guard=guard, what="publish")
@@ -170,9 +171,10 @@ class DistributedTopic(Resource, Generic[M], machine=TopicMachine, instead=_INST
         """Call `callback(message)` with every message published from now on. The result is a Listener, which is active
         by then. Cancelling this call closes it.
 
-        key: only messages with this key; None: all.
-        on_gap: called when some may have been missed, because the client was too slow, or lost its session. None: log
-            it.
+        Args:
+            key: only messages with this key; None: all.
+            on_gap: called when some may have been missed, because the client was too slow, or lost its session. None:
+                log it.
         """
         return self._listen(key, callback, on_gap)
 
@@ -202,10 +204,11 @@ class DistributedTopic(Resource, Generic[M], machine=TopicMachine, instead=_INST
     async def messages(self, *, key: Any = None) -> AsyncIterator[M]:
         """The messages published from the first `async for` step on, until the loop is left.
 
-        key: only messages with this key; None: all.
-
         Raises ClosedError when the handle or the client is closed, UnknownResourceError when the topic is deleted,
         OverloadedError when the loop falls 65,536 messages behind.
+
+        Args:
+            key: only messages with this key; None: all.
         """
         waiting: deque[M] = deque()
         ends: list[CopycatError] = []

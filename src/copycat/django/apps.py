@@ -42,7 +42,8 @@ class CopycatConfig(AppConfig):
 def shared_location(*, is_for_requests: bool = False) -> Location:
     """Return the location for all that is no cache: `COPYCAT`, or else the first cache that is one of Copycat's.
 
-    is_for_requests: whether its calls have the patience of a web request.
+    Args:
+        is_for_requests: whether its calls have the patience of a web request.
     """
     where = getattr(settings, SETTING, None)
     if where is not None:
@@ -121,8 +122,10 @@ class LockedCommand(BaseCommand):
     class Command(LockedCommand):
         def handle(self, *args, **options): ...
 
-    lock: its name; None: that of the module. lock_wait: seconds to wait for the other; 0: not at all. held: the lock,
-    while `handle` runs: ask `self.held.lost`, or let writes rest on it.
+    Attributes:
+        lock: its name; None: that of the module.
+        lock_wait: seconds to wait for the other; 0: not at all.
+        held: the lock, while `handle` runs: ask `self.held.lost`, or let writes rest on it.
     """
 
     lock: ClassVar[str | None] = None

@@ -129,8 +129,9 @@ class Cache(BaseCache):
     def _call(self, operation: Operation, *arguments: Any, keys: Sequence[str] = (), is_plain: bool = False) -> Any:
         """Run an operation, and return its result.
 
+        Args: operation: Takes the handle on the entries, and then `arguments`.
+
         Args:
-            operation: Takes the handle on the entries, and then `arguments`.
             arguments: The other arguments of the operation.
             keys: The keys that it writes or depends on. Their stale entries are removed first.
             is_plain: Whether it makes one call at a time, which this thread can do without the event loop.
@@ -545,7 +546,11 @@ class Cache(BaseCache):
     def delete_pattern(
         self, pattern: str, version: int | None = None, prefix: str | None = None, itersize: int | None = None
     ) -> int:
-        """Delete the keys that match, as for `iter_keys`, and return how many. prefix: in the place of `KEY_PREFIX`."""
+        """Delete the keys that match, as for `iter_keys`, and return how many.
+
+        Args:
+            prefix: in the place of `KEY_PREFIX`.
+        """
         count: int = self._call(self._delete_matching, self._pattern(pattern, version, prefix))
         return count
 

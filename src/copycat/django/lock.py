@@ -47,8 +47,9 @@ class CacheLock:
     An `acquire` that raises, whatever the reason, leaves the lock free. Calls raise CopycatError while the cluster is
     unreachable, and `acquire` also does while its disk is full.
 
+    Args: timeout: Seconds after which the lock is free again. None: when it is released, or its session ends.
+
     Args:
-        timeout: Seconds after which the lock is free again. None: when it is released, or its session ends.
         sleep: Seconds between two attempts.
         blocking: Whether `acquire` waits for the lock.
         blocking_timeout: Seconds that `acquire` waits. None: no limit.

@@ -73,8 +73,9 @@ class StaleKeys:
     def add(self, keys: Iterable[str], entries: Callable[[], Any]) -> None:
         """Mark keys as stale, and remove their entries in the background.
 
+        Args: keys: The keys, as they are stored.
+
         Args:
-            keys: The keys, as they are stored.
             entries: Returns the handle on the cache, and opens the location if necessary.
         """
         mark = object()

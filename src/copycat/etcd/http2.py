@@ -99,9 +99,12 @@ _PLAIN: Final = "".join(map(chr, range(0x20, 0x7F))).replace("%", "")
 
 
 class GrpcStream:
-    """One request. scope: as ASGI describes it. Its messages come by `message` and `messages`.
+    """One request.
 
     `answer` sends the only response, and `send` one of a stream of responses.
+
+    Args:
+        scope: as ASGI describes it. Its messages come by `message` and `messages`.
     """
 
     __slots__ = (
@@ -579,9 +582,12 @@ _DATA, _HEADERS, _LAST_HEADERS = b"\0\0", b"\1\4", b"\1\5"
 
 
 class Http2Connection(H2Connection):
-    """A server's side. stream_bytes: so much a client may send of a request before something of it was taken.
+    """A server's side.
 
     What `send_headers_of` and `send_part` add leaves with `take_all`, in order with what h2 has to say.
+
+    Args:
+        stream_bytes: so much a client may send of a request before something of it was taken.
     """
 
     def __init__(self, stream_bytes: int) -> None:

@@ -449,8 +449,10 @@ class KeySpace:
     revision is the present state, except for keys that have changed since: of these the history knows the earlier
     value.
 
-    revision: the newest, from 1 on, with all that was changed since `finish`. size_bytes: of keys and values.
-    kept: the changes of so many revisions are; 0: as many as every `ChangeHistory` keeps.
+    Attributes:
+        revision: the newest, from 1 on, with all that was changed since `finish`.
+        size_bytes: of keys and values.
+        kept: the changes of so many revisions are; 0: as many as every `ChangeHistory` keeps.
     """
 
     def __init__(self) -> None:
@@ -480,7 +482,11 @@ class KeySpace:
         return self._records.get(key)
 
     def find(self, key: bytes, range_end: bytes, revision: int = 0) -> tuple[int, Iterable[KeyValue]]:
-        """Count the keys of a range, and return their records in order. revision: as of then; 0: as they are."""
+        """Count the keys of a range, and return their records in order.
+
+        Args:
+            revision: as of then; 0: as they are.
+        """
         if 0 < revision < self.revision:
             past = self._past(key, range_end, revision)
             return len(past), past

@@ -73,8 +73,11 @@ class EtcdMessage(msgspec.Struct, array_like=True, frozen=True, gc=False):
 class KeyValue(EtcdMessage, frozen=True):
     """A record: a key, and what it holds.
 
-    create_revision, mod_revision: at which it came, and was put the last time. version: how often it was put since it
-    came, from 1 on. lease: with which it goes; 0: it stays.
+    Attributes:
+        create_revision: at which it came, and was put the last time.
+        mod_revision: at which it came, and was put the last time.
+        version: how often it was put since it came, from 1 on.
+        lease: with which it goes; 0: it stays.
     """
 
     key: bytes
@@ -86,8 +89,11 @@ class KeyValue(EtcdMessage, frozen=True):
 
 
 class KeyEvent(EtcdMessage, frozen=True):
-    """A change of one key. kv: what it holds since; for a key that went, only `key` and `mod_revision` are set.
-    prev_kv: what it held before; None: it is new.
+    """A change of one key.
+
+    Attributes:
+        kv: what it holds since; for a key that went, only `key` and `mod_revision` are set.
+        prev_kv: what it held before; None: it is new.
     """
 
     kv: KeyValue
@@ -102,12 +108,18 @@ class KeyEvent(EtcdMessage, frozen=True):
 class RangeRequest(EtcdMessage, frozen=True, tag=0):
     """Read the records of a key, or of a range of keys.
 
-    key, range_end: of `range_end` b"" only the record at `key`; else those from `key` on and before `range_end`, or to
-    the last with EVERYTHING. limit: no more records than that; 0: all. revision: as they were then; 0: as they are.
-    sort_order, sort_target: NONE and KEY: by key. Of a target without an order, etcd sorts the first `limit` + 1 keys,
-    not all.
-    keys_only: leave out the values. count_only: leave out the records. min_..., max_...: leave out those beyond; they
-    count in `count` all the same. 0: there is no bound.
+    Attributes:
+        key: of `range_end` b"" only the record at `key`; else those from `key` on and before `range_end`, or to the
+            last with EVERYTHING.
+        range_end: of `range_end` b"" only the record at `key`; else those from `key` on and before `range_end`, or to
+            the last with EVERYTHING.
+        limit: no more records than that; 0: all.
+        revision: as they were then; 0: as they are.
+        sort_order: NONE and KEY: by key. Of a target without an order, etcd sorts the first `limit` + 1 keys, not all.
+        sort_target: NONE and KEY: by key. Of a target without an order, etcd sorts the first `limit` + 1 keys, not all.
+        keys_only: leave out the values.
+        count_only: leave out the records. min_..., max_...: leave out those beyond; they count in `count` all the same.
+            0: there is no bound.
     """
 
     key: bytes
@@ -127,8 +139,11 @@ class RangeRequest(EtcdMessage, frozen=True, tag=0):
 class PutRequest(EtcdMessage, frozen=True, tag=1):
     """Write a value.
 
-    lease: the id of the lease with which the key goes; 0: none. prev_kv: answer the record there was. ignore_value,
-    ignore_lease: keep what the key has; it must be there then, and `value` or `lease` must not be given.
+    Attributes:
+        lease: the id of the lease with which the key goes; 0: none.
+        prev_kv: answer the record there was.
+        ignore_value: keep what the key has; it must be there then, and `value` or `lease` must not be given.
+        ignore_lease: keep what the key has; it must be there then, and `value` or `lease` must not be given.
     """
 
     key: bytes
@@ -140,7 +155,11 @@ class PutRequest(EtcdMessage, frozen=True, tag=1):
 
 
 class DeleteRangeRequest(EtcdMessage, frozen=True, tag=2):
-    """Delete a key, or a range of keys, as of RangeRequest. prev_kv: answer the records there were."""
+    """Delete a key, or a range of keys, as of RangeRequest.
+
+    Attributes:
+        prev_kv: answer the records there were.
+    """
 
     key: bytes
     range_end: bytes = b""
@@ -150,8 +169,10 @@ class DeleteRangeRequest(EtcdMessage, frozen=True, tag=2):
 class Compare(EtcdMessage, frozen=True):
     """A condition of a transaction: `target` of the record at `key` is `result` to `wanted`.
 
-    wanted: bytes for VALUE, else a number. range_end: it must hold for every record of the range. Where there is none,
-    all is compared as 0, and of VALUE nothing holds.
+    Attributes:
+        wanted: bytes for VALUE, else a number.
+        range_end: it must hold for every record of the range. Where there is none, all is compared as 0, and of VALUE
+            nothing holds.
     """
 
     key: bytes
@@ -234,7 +255,11 @@ class CompactionResponse(EtcdMessage, frozen=True):
 
 
 class LeaseResponse(EtcdMessage, frozen=True):
-    """The response to a request about a lease. ttl: the seconds it has from now on; 0: there is none of this id."""
+    """The response to a request about a lease.
+
+    Attributes:
+        ttl: the seconds it has from now on; 0: there is none of this id.
+    """
 
     revision: int
     ttl: int = 0
@@ -308,9 +333,11 @@ class EtcdRefusal(Enum):
 
 
 class EtcdError(UsageError):
-    """Refused, with nothing done; the message is etcd's own. refusal: why, with the `code` of gRPC.
+    """Refused, with nothing done; the message is etcd's own.
 
-    compact_revision: where changes were asked for that are gone, the first revision that can be watched; else 0.
+    Args:
+        refusal: why, with the `code` of gRPC.
+        compact_revision: where changes were asked for that are gone, the first revision that can be watched; else 0.
     """
 
     def __init__(self, refusal: EtcdRefusal, *, compact_revision: int = 0) -> None:
@@ -364,14 +391,22 @@ class CompactionRequest(ClientMessage):
 
 
 class LeaseGrantRequest(ClientMessage):
-    """Begin a lease of so many seconds. ID: 0 has one drawn."""
+    """Begin a lease of so many seconds.
+
+    Attributes:
+        ID: 0 has one drawn.
+    """
 
     TTL: int = 0
     ID: int = 0
 
 
 class LeaseRequest(ClientMessage):
-    """The request of all other calls about a lease. keys: whether to answer those that go with it."""
+    """The request of all other calls about a lease.
+
+    Attributes:
+        keys: whether to answer those that go with it.
+    """
 
     ID: int = 0
     keys: bool = False
@@ -391,7 +426,11 @@ class UnlockRequest(ClientMessage):
 
 
 class CampaignRequest(ClientMessage):
-    """A request to lead the election `name`, otherwise as LockRequest. value: what others see then."""
+    """A request to lead the election `name`, otherwise as LockRequest.
+
+    Attributes:
+        value: what others see then.
+    """
 
     name: bytes = b""
     lease: int = 0
@@ -399,7 +438,11 @@ class CampaignRequest(ClientMessage):
 
 
 class LeaderKey(ClientMessage):
-    """The key of a leader, as the answer to CampaignRequest has it. rev: the revision at which its key came."""
+    """The key of a leader, as the answer to CampaignRequest has it.
+
+    Attributes:
+        rev: the revision at which its key came.
+    """
 
     name: bytes = b""
     key: bytes = b""

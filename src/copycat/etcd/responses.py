@@ -88,8 +88,9 @@ class Keys(Protocol):
 class _Block(NamedTuple):
     """The keys between two boundaries, as a view has them.
 
+    Attributes: keys: All of them, in order.
+
     Attributes:
-        keys: All of them, in order.
         matches: Those whose revisions are within the bounds of the view.
         sums: The size of the records of the first 0, 1, 2, ... matches.
     """
@@ -243,8 +244,9 @@ class ResponseBudget:
     def read(self, request: RangeRequest, read: Read) -> RangeResponse:
         """Return the response to a range, with the records that `take` returns.
 
+        Args: request: The range.
+
         Args:
-            request: The range.
             read: Returns the whole response. Once records are omitted, it is called only where sums do not help.
         """
         if not self._omitted:

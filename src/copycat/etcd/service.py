@@ -94,10 +94,14 @@ class EtcdService:
             await calls.close()
 
     async def admit(self, scope: Scope, call: str | None, *, names_host: bool = True) -> EtcdCalls:
-        """Return the calls for this caller. scope: ASGI's, of its request. call: as in RIGHTS. names_host: the name by
-        which it knows this server has to be known here, too.
+        """Return the calls for this caller.
 
         Raises CallError, and whatever `check` raises, for who must not use this; CallError while it is not open.
+
+        Args:
+            scope: ASGI's, of its request.
+            call: as in RIGHTS.
+            names_host: the name by which it knows this server has to be known here, too.
         """
         self._check_caller(scope, names_host)
         needed = RIGHTS.get(call, NO_RIGHT)

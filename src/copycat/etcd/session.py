@@ -75,7 +75,9 @@ def open_beside(cc: Copycat, timeout: float | None) -> tuple[RaftClient, Copycat
 class StoreSession:
     """Use: `await session.call(lambda store: store.put(request))`.
 
-    cc: says where the cluster is. kept: as `history` of `Etcd`.
+    Args:
+        cc: says where the cluster is.
+        kept: as `history` of `Etcd`.
     """
 
     def __init__(self, cc: Copycat, tasks: TaskOwner, *, kept: int | None = None) -> None:
@@ -190,7 +192,8 @@ class StoreSession:
 class CallerSession(StoreSession):
     """The session of one caller, on the store of the gateway. It begins with the first call.
 
-    cc: opens sessions as this caller.
+    Args:
+        cc: opens sessions as this caller.
     """
 
     def __init__(self, cc: Copycat, tasks: TaskOwner, gateway: StoreSession) -> None:

@@ -146,9 +146,12 @@ class EtcdStore(Resource, machine=EtcdMachine):
     def txn(
         self, request: TxnRequest, *, consistency: ConsistencyLevel | None = None, timeout: Timeout = ...
     ) -> Future[TxnResponse]:
-        """Do several things at one revision, or none. consistency: of one that only reads.
+        """Do several things at one revision, or none.
 
         Its result has at most 15 MiB. One that is larger raises TooLargeError; see its `outcome`.
+
+        Args:
+            consistency: of one that only reads.
         """
         check_request(request)
         if request.writes:
@@ -176,7 +179,8 @@ class EtcdStore(Resource, machine=EtcdMachine):
     def grant_lease(self, id: int, ttl: int, *, timeout: Timeout = ...) -> Future[LeaseResponse]:
         """Begin a lease: what is put with it goes when it has not been kept alive for `ttl` seconds, 2 at least.
 
-        id: a number of 64 bits other than 0, which the caller draws.
+        Args:
+            id: a number of 64 bits other than 0, which the caller draws.
         """
         if ttl > TTL_MAX:
             raise EtcdError(EtcdRefusal.TTL_TOO_LARGE)

@@ -94,7 +94,11 @@ async def read_json(scope: Scope, receive: Receive, limit: int = BODY_BYTES_MAX)
 
 
 async def answer(send: Send, body: str | bytes, *, status: int = 200, kind: str = TEXT, headers: Headers = ()) -> None:
-    """Answer a request at once. kind: the content type."""
+    """Answer a request at once.
+
+    Args:
+        kind: the content type.
+    """
     content = body.encode() if isinstance(body, str) else body
     await send(begin(status, kind, [*headers, ("content-length", str(len(content)))]))
     await send({"type": "http.response.body", "body": content})

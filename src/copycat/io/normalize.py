@@ -59,12 +59,13 @@ def stored_key(key: object, limit_bytes: int = KEY_BYTES_MAX) -> str:
     surrogates, is stored as the beginning that fits, followed by the SHA-256 digest of the whole. Call this on the
     complete key, after you have added prefixes and suffixes.
 
-    Args:
-        key: Anything that `key_text` accepts.
-        limit_bytes: The size that the result may have in UTF-8, at least 72. The default is that of a key of a map.
+    Args: key: Anything that `key_text` accepts.
 
     Raises:
         SerializationError: `key_text` does not accept the key.
+
+    Args:
+        limit_bytes: The size that the result may have in UTF-8, at least 72. The default is that of a key of a map.
     """
     text = key if type(key) is str else key_text(key)
     try:
@@ -121,14 +122,15 @@ def plain_value(value: Any, keep: Callable[[type], bool] | None = None) -> Any:
     dict, and a `bytearray` or `memoryview` becomes `bytes`. A member of an enum becomes its value. Any other object is
     not copied, and the serializer accepts or refuses it.
 
-    Args:
-        value: The value, which is not changed.
-        keep: Tells whether to leave the instances of a class and its subclasses as they are, with their
-            contents. Use it for the types that an application has registered. `serializer.is_registered` alone also
-            keeps `OrderedDict` and `bytearray`, which every serializer knows.
+    Args: value: The value, which is not changed.
 
     Raises:
         SerializationError: The value is nested too deeply, or contains itself.
+
+    Args:
+        keep: Tells whether to leave the instances of a class and its subclasses as they are, with their contents. Use
+            it for the types that an application has registered. `serializer.is_registered` alone also keeps
+            `OrderedDict` and `bytearray`, which every serializer knows.
     """
     try:
         return _plain(value, keep)

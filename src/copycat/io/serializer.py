@@ -190,8 +190,10 @@ class Serializer:
     def key_encoder(self, type: Any, where: str = "") -> Callable[[Any], bytes]:
         """`encode_key`, for keys that are to be read as `type`.
 
-        What it returns also raises SerializationError for a key that `decode_key(data, type)` would refuse. where:
-        begins the message of that, such as "DistributedMap 'users'".
+        What it returns also raises SerializationError for a key that `decode_key(data, type)` would refuse.
+
+        Args:
+            where: begins the message of that, such as "DistributedMap 'users'".
         """
         return self._key_encoder(type, where) if where else self._shared_key_encoder(type)
 
@@ -341,7 +343,8 @@ class Serializer:
     def stored_encoder(self, type: Any, where: str = "") -> Callable[[Any], bytes]:
         """`value_encoder`, for what programs store. It warns once of each class whose objects come back as less.
 
-        where: as of `key_encoder`.
+        Args:
+            where: as of `key_encoder`.
         """
         storing = self._storing(type)
         return storing._value_encoder(type, where) if where else storing.value_encoder(type)
@@ -446,8 +449,11 @@ class Serializer:
     def encode_attribute(self, value: object, *, to_compare: bool = False) -> Generator[None, None, bytes]:
         """Encode as `encode_state` does, what is read with a type that names Enums, which then need not be registered.
 
-        Of a large dict or list each step encodes some members, for a few milliseconds; `value` must not change before
-        the end. to_compare: as `encode_comparable`.
+        Of a large dict or list each step encodes some members, for a few milliseconds; `value` must not change
+        before the end.
+
+        Args:
+            to_compare: as `encode_comparable`.
         """
         if not to_compare:
             whole = list[bytes]()

@@ -64,12 +64,14 @@ def encode_within(value: Any, size_max: int) -> bytes | None:
 class PlainSize:
     """The size of a value as plain MessagePack. Raises what msgspec raises for a part that it cannot encode.
 
+    Args: value: The value to measure.
+
+    Attributes: size: The length of the encoding.
+
     Args:
-        value: The value to measure.
         depth_max: The nesting that `is_too_deep` refers to.
 
     Attributes:
-        size: The length of the encoding.
         is_too_deep: What `is_deeper` returns for the encoding.
     """
 

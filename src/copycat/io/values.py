@@ -91,7 +91,8 @@ class _Shape(msgspec.Struct, frozen=True, dict=True):
     """The form in which a dataclass or Struct becomes a map: attribute and encoded name of each field, and a Struct's
     tag.
 
-    defaults: of the fields that have one.
+    Attributes:
+        defaults: of the fields that have one.
     """
 
     fields: tuple[tuple[str, str], ...]
@@ -115,8 +116,10 @@ class _Nesting(threading.local):
 class ValueEncoding:
     """The values of one serializer, whose limit on depth holds and to whom users' own code is referred.
 
-    with_defaults: whether to write fields that have their default. names_enums: whether a member of an Enum that is not
-    registered is its value: for what is read with a type that names the Enum.
+    Args:
+        with_defaults: whether to write fields that have their default.
+        names_enums: whether a member of an Enum that is not registered is its value: for what is read with a type that
+            names the Enum.
     """
 
     def __init__(

@@ -22,7 +22,11 @@ def claim_tables(
     sections: Mapping[str, tuple[str, ...]],
     shows: Mapping[str, Show] = OF_MAPS,
 ) -> dict[str, Any]:
-    """Show who holds and who waits, each with the terms of its claim, and other sections. shows: as of `tables`."""
+    """Show who holds and who waits, each with the terms of its claim, and other sections.
+
+    Args:
+        shows: as of `tables`.
+    """
     claim = ("session", "instance", "request", "timer", "token", "terms")
     shown = tables(parts, {"token": ("token",), "held": claim, "line": claim, **_AGES, **sections}, shows)
     for each in (*shown["held"], *shown["line"]):

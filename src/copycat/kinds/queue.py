@@ -125,7 +125,10 @@ async def _listed(reader: PageReader, target: int) -> dict[str, Any]:
 
 
 def _notes(id_: bytes | None, keep_ms: int, rest_ms: int) -> dict[str, Any]:
-    """Return what an item has on its line besides. rest_ms: of its time to live; it has none if that is not
-    positive."""
+    """Return what an item has on its line besides.
+
+    Args:
+        rest_ms: of its time to live; it has none if that is not positive.
+    """
     named = {} if id_ is None else {"id": show_key(id_)}
     return {**named, **({"keep_id_ms": keep_ms} if keep_ms else {}), **({"ttl_ms": rest_ms} if rest_ms > 0 else {})}

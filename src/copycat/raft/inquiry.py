@@ -70,9 +70,12 @@ def in_words(seconds: float) -> str:
 async def ask_status(
     transport: Transport, address: Address, timeout: float, details: Details | None = None
 ) -> dict[str, Any]:
-    """Ask the server at `address` about itself, within `timeout` seconds. details: what it is to add.
+    """Ask the server at `address` about itself, within `timeout` seconds.
 
     Raises: ConnectError, HandshakeError, ProtocolError, QueryTimeoutError, ClosedError.
+
+    Args:
+        details: what it is to add.
     """
     question = HEADER_STATUS.pack(Tag.STATUS, REQUEST) + (b"" if details is None else encode_msgpack(details))
     answer = await _ask(transport, address, question, Tag.STATUS_ANSWER, timeout)
@@ -150,11 +153,12 @@ async def change_members(
 ) -> ChangeOutcome:
     """Have a change of members made, within `timeout` seconds (None: no limit); the configuration it led to.
 
-    on_delay: hears why it is not done yet, each time before all are asked again.
-
     Raises: ConfigurationError when it can never be; PermissionDeniedError; AuthenticationError, at once, when no server
     takes this process's certificate; IndeterminateError when it may have been made or not; NoLeaderError when no server
     took it, or the leader would not yet. Both say what the leader had against it, if it did.
+
+    Args:
+        on_delay: hears why it is not done yet, each time before all are asked again.
     """
     what = f"{asked.change} {asked.member}" if asked.member else str(asked.change)
     return await _make_certain(
@@ -257,9 +261,12 @@ async def _make_certain(
     on_delay: Callable[[str], None] = lambda _why: None,
     spent: float = 0.0,
 ) -> R:
-    """Ask until it is done. `ask` asks the server at an address, for so many seconds. spent: of `timeout`, before.
+    """Ask until it is done. `ask` asks the server at an address, for so many seconds.
 
     Without a timeout it goes on also when no server takes this process's certificate, for that may be replaced.
+
+    Args:
+        spent: of `timeout`, before.
     """
     loop = asyncio.get_running_loop()
     deadline = None if timeout is None else loop.time() + timeout - spent
@@ -329,11 +336,13 @@ async def ask_all(
 ) -> Answers:
     """Ask these members and then those that they know of, each for `timeout` seconds; the answers by id.
 
-    tls, transport: as for RaftClient. details: as for `ask_status`. Raises ConfigurationError for a `tls` that
-    cannot be used.
-
     Members may reach one another at other addresses than these: who has answered is not asked again. If they belong to
     several clusters, it is the one of most.
+
+    Args:
+        tls: as for RaftClient.
+        transport: as for RaftClient.
+        details: as for `ask_status`. Raises ConfigurationError for a `tls` that cannot be used.
     """
 
     async def ask_each(asked: Sequence[Member]) -> Answers:

@@ -134,8 +134,9 @@ class ChangeHistory:
     Here is every change after the index `start`, and none up to it: what one index changed is here, or gone, as a
     whole.
 
-    is_wanted: whether a watcher has asked for changes to be kept since this was last set to False. is_limited: whether
-    what is more than COUNT_MAX and BYTES_MAX is forgotten; else the owner calls `forget`.
+    Args:
+        is_wanted: whether a watcher has asked for changes to be kept since this was last set to False.
+        is_limited: whether what is more than COUNT_MAX and BYTES_MAX is forgotten; else the owner calls `forget`.
     """
 
     def __init__(self, start: int, is_wanted: bool = True, *, is_limited: bool = True) -> None:
@@ -188,7 +189,8 @@ class ChangeHistory:
         """Return the changes since `after` under keys that begin with `prefix`, in order: the index up to which this is
         all, whether there is more, then the members of each change. None: not all of it is here.
 
-        now: the last index of all.
+        Args:
+            now: the last index of all.
         """
         if not self.start <= after <= now:  # after the last index: it is that of another cluster
             return None
@@ -244,8 +246,9 @@ class Audience(StatePart):
 
     `by_topic` is for looking: `if audience.by_topic` is the cheapest way to learn whether any handle listens.
 
-    may_miss: whether a client that does not keep up may miss what is published: then its `Subscription` calls `on_gap`,
-        see `Executor.publish`. Otherwise its session ends, with everything that depends on it.
+    Args:
+        may_miss: whether a client that does not keep up may miss what is published: then its `Subscription` calls
+            `on_gap`, see `Executor.publish`. Otherwise its session ends, with everything that depends on it.
     """
 
     def __init__(self, *, may_miss: bool = False) -> None:

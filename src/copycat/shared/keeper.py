@@ -23,7 +23,11 @@ LAST_SECONDS = 0.8
 
 
 def main(directory: str, **numbers: Any) -> None:
-    """Hold the directory for those who use it. numbers: options of its server, see `MemberOptions.numbers`."""
+    """Hold the directory for those who use it.
+
+    Args:
+        numbers: options of its server, see `MemberOptions.numbers`.
+    """
     import asyncio
     import logging
     import signal

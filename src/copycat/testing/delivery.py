@@ -49,10 +49,11 @@ class _Listener:
 def check_delivery(history: History, *, settled: bool = True) -> list[str]:
     """Find what is wrong with the deliveries in a history, each in words; empty when nothing is.
 
-    settled: the history ends when every listener has had the time to receive all there is. False: what would have come
-        after the last message that a listener received is not missed.
-
     Raises HistoryError when a message is published twice, or an operation is none of a topic's.
+
+    Args:
+        settled: the history ends when every listener has had the time to receive all there is. False: what would have
+            come after the last message that a listener received is not missed.
     """
     topics: dict[str, _Topic] = {}
     for place, event in enumerate(history.events):
@@ -201,7 +202,11 @@ class Hearing:
         self._is_open = self._is_closed = False
 
     async def open(self, listen: Callable[[], Awaitable[Any]], **options: Any) -> Any:
-        """Begin, however often that has to be tried; the result is that of `listen`. options: of `Caller.record`."""
+        """Begin, however often that has to be tried; the result is that of `listen`.
+
+        Args:
+            options: of `Caller.record`.
+        """
         while True:
             try:
                 return await self.begin(listen, **options)

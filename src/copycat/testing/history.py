@@ -96,8 +96,11 @@ class Event:
 class Operation:
     """An invocation and its end. `begun` and `ended` are places in the history, `invoked` and `completed` times in ns.
 
-    result: UNSTATED when it took effect and the answer is not known, or when it is not known whether it took effect.
-    ended, completed: None when that is not known; then it may take effect at any time, or never.
+    Attributes:
+        result: UNSTATED when it took effect and the answer is not known, or when it is not known whether it took
+            effect.
+        ended: None when that is not known; then it may take effect at any time, or never.
+        completed: None when that is not known; then it may take effect at any time, or never.
     """
 
     process: int

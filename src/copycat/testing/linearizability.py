@@ -58,10 +58,15 @@ class Model(Generic[S]):
     """A model of a resource: what it does when one operation comes after another. Subclass, with `initial` and `apply`.
 
     S: the state: immutable and hashable, and small, because many are kept.
-    reads: the operations that never change the state. early, late: those after which all is possible that was before,
-        and those after which nothing is that was not. With them a search needs to try less.
 
     What an operation does depends on its `f`, `key`, `argument` and `result`, and on nothing else.
+
+    Attributes:
+        reads: the operations that never change the state.
+        early: those after which all is possible that was before, and those after which nothing is that was not. With
+            them a search needs to try less.
+        late: those after which all is possible that was before, and those after which nothing is that was not. With
+            them a search needs to try less.
     """
 
     reads: ClassVar[frozenset[str]] = frozenset()
@@ -111,9 +116,12 @@ class Conclusion(enum.Enum):
 class Failure(Generic[S]):
     """A failure: the place where one part of a history cannot go on.
 
-    part: what the operations have in common: the resource, and the key or WHOLE.
-    order: the order that gets furthest. None has both `stuck[0]` and what had ended before that did.
-    state: what it leaves. stuck: what cannot be next, by its end, with `reasons`. total: how many operations there are.
+    Attributes:
+        part: what the operations have in common: the resource, and the key or WHOLE.
+        order: the order that gets furthest. None has both `stuck[0]` and what had ended before that did.
+        state: what it leaves.
+        stuck: what cannot be next, by its end, with `reasons`.
+        total: how many operations there are.
     """
 
     part: tuple[str, Hashable]
@@ -140,8 +148,10 @@ class Failure(Generic[S]):
 class Verdict:
     """The verdict of `check`. True only when the history is linearizable.
 
-    operations: how many were checked, in how many `parts`, with how many `steps`. See that they are not too few.
-    failures: of the parts that are not linearizable. undecided: parts for which the steps did not suffice.
+    Attributes:
+        operations: how many were checked, in how many `parts`, with how many `steps`. See that they are not too few.
+        failures: of the parts that are not linearizable.
+        undecided: parts for which the steps did not suffice.
     """
 
     conclusion: Conclusion
@@ -167,9 +177,10 @@ class Verdict:
 def check(history: History | Iterable[Operation], model: Model[S], *, steps_max: int = STEPS_MAX) -> Verdict:
     """Whether the operations of a history are linearizable by the model.
 
-    steps_max: how many times, for each part, an operation may be tried as the next.
-
     Raises HistoryError for operations the model does not know.
+
+    Args:
+        steps_max: how many times, for each part, an operation may be tried as the next.
     """
     operations = history.operations() if isinstance(history, History) else sorted(history, key=lambda each: each.begun)
     wanted = [each for each in operations if each.ended is not None or each.f not in model.reads | model.late]

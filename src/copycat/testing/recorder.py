@@ -37,11 +37,13 @@ R = TypeVar("R")
 class Recorder:
     """Records what its callers do: in memory, or in the file at `path`, which it replaces. May be used from threads.
 
-    path: None keeps events in memory, for `history`. Each line is handed to the operating system at once, so that it
-        outlives the process.
-    clock: what the times are taken from. Times of several processes of one machine can be compared: see `join`.
-    first, step: the numbers of the callers are `first`, `first + step` and so on; for several recorders at a time.
-    facts: for the first line, such as `seed=7`.
+    Args:
+        path: None keeps events in memory, for `history`. Each line is handed to the operating system at once, so that
+            it outlives the process.
+        clock: what the times are taken from. Times of several processes of one machine can be compared: see `join`.
+        first: the numbers of the callers are `first`, `first + step` and so on; for several recorders at a time.
+        step: the numbers of the callers are `first`, `first + step` and so on; for several recorders at a time.
+        facts: for the first line, such as `seed=7`.
     """
 
     def __init__(
@@ -135,11 +137,13 @@ class Caller:
     ) -> R:
         """Call `start()` and await what it gives, between the two lines of the operation; returns or raises the same.
 
-        value: what was asked: the argument, or a list of several. result: what to write of the answer; None: all.
-
         An error ends the operation by its `outcome`: in `fail` when it was not applied, in `ok` without an answer when
         it was, in `info` when that is unknown, as it is after a cancellation and after errors that have no `outcome`.
         Raises HistoryError when this caller has an operation open.
+
+        Args:
+            value: what was asked: the argument, or a list of several.
+            result: what to write of the answer; None: all.
         """
         self.invoke(f, key=key, value=value, resource=resource)
         try:

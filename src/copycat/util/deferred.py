@@ -27,8 +27,9 @@ def build_or_defer(
 ) -> T:
     """Call `build` now, unless that would import modules on the event loop of the program.
 
+    Args: build: Makes an asynchronous context manager that is awaitable and has the coroutines `open` and `close`.
+
     Args:
-        build: Makes an asynchronous context manager that is awaitable and has the coroutines `open` and `close`.
         modules: The modules that `build` imports.
         optional: Modules that the object imports when it is opened, if they are installed.
         classes: The full names of the object's class and of its bases, for `isinstance`.

@@ -9,8 +9,9 @@ class FailFast(float):
     A client applies the rule of `copycat.raft.client.outage` to a command or query that has this timeout. For all other
     code it is a number: the part of `patience` that was left when the call began.
 
+    Attributes: patience: The seconds after the start of an outage at which the call fails.
+
     Attributes:
-        patience: The seconds after the start of an outage at which the call fails.
         limit: The seconds after which the call fails in any case. It may be infinite.
     """
 

@@ -41,9 +41,10 @@ SIGNS: Final = {
 def explain(kind: type[Any], instead: Mapping[str, str]) -> None:
     """Have the objects of a class explain what does not work with them.
 
-    instead: what to write, by name, by one of the SIGNS, or by a method and an argument that it does not take,
-    as "get(block=)" or "delete(key)". That costs each call 0.15 µs, or 2 % of a put among many: after "blocking " it
-    is left to the class whose calls wait. Those of the classes above it stay.
+    Args:
+        instead: what to write, by name, by one of the SIGNS, or by a method and an argument that it does not take, as
+            "get(block=)" or "delete(key)". That costs each call 0.15 µs, or 2 % of a put among many: after "blocking "
+            it is left to the class whose calls wait. Those of the classes above it stay.
     """
     known: dict[str, str] = {**getattr(kind, "_instead", {}), **instead}
     kind._instead = known
@@ -81,8 +82,9 @@ def explained(function: F, instead: Mapping[str, str] | None = None) -> F:
 def formerly(*names: str, **renamed: str) -> Callable[[C], C]:
     """Have the objects of a class answer to what earlier releases called their members: `@formerly("end")`.
 
-    names: each is `_name` now. renamed: by its former name, what a member is called now. Those of the classes above it
-    stay.
+    Args:
+        names: each is `_name` now.
+        renamed: by its former name, what a member is called now. Those of the classes above it stay.
     """
 
     def keep(kind: Any) -> Any:

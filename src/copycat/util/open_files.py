@@ -209,7 +209,8 @@ class HiddenFile:
 
     Source: close_range(2), unshare(2), fork(2).
 
-    descriptor: of the file; stays open here, for the caller to close.
+    Args:
+        descriptor: of the file; stays open here, for the caller to close.
     """
 
     def __init__(self, descriptor: int) -> None:
@@ -267,7 +268,11 @@ def _close_range() -> Callable[[int, int, int], int]:
 
 
 class Owner(NamedTuple):
-    """To whom a file is to belong, by numbers or UNCHANGED. is_group: all users of the group may use it."""
+    """To whom a file is to belong, by numbers or UNCHANGED.
+
+    Attributes:
+        is_group: all users of the group may use it.
+    """
 
     user: int
     group: int
@@ -429,8 +434,9 @@ def is_short_of_descriptors(descriptor: int, connections: int) -> bool:
     process together, without a shared count. An eighth of the kept descriptors allows for the files that are always
     open, and each port may always have that many connections, so that one full port does not close the others.
 
+    Args: descriptor: The descriptor of the new connection.
+
     Args:
-        descriptor: The descriptor of the new connection.
         connections: The number of other connections to the same port.
     """
     spare = descriptors_for_connections()

@@ -56,8 +56,12 @@ def amount_of(text: str, units: Mapping[str, int]) -> int | None:
 
 
 class Range(NamedTuple):
-    """The numbers that an option takes, in Python and as a flag. unit: what they count. zero: what 0 means, if it is
-    taken whatever the least is."""
+    """The numbers that an option takes, in Python and as a flag.
+
+    Attributes:
+        unit: what they count.
+        zero: what 0 means, if it is taken whatever the least is.
+    """
 
     least: float
     most: float = inf

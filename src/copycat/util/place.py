@@ -32,7 +32,11 @@ _BYTE_ORDER_MARK: Final = "\ufeff"
 
 
 class DataDirectory(NamedTuple):
-    """A directory. is_shared: a URL names it, as one for all processes of this host."""
+    """A directory.
+
+    Attributes:
+        is_shared: a URL names it, as one for all processes of this host.
+    """
 
     path: str
     is_shared: bool = False
@@ -41,7 +45,9 @@ class DataDirectory(NamedTuple):
 class Servers(NamedTuple):
     """The parts of copycat://h1:5001,h2:5001/orders?leader&tls=orders.pem.
 
-    prefers: one of PREFERENCES, or "". is_only: whether no other servers are to be asked.
+    Attributes:
+        prefers: one of PREFERENCES, or "".
+        is_only: whether no other servers are to be asked.
     """
 
     members: str
@@ -135,7 +141,11 @@ def _two_readings(given: str, servers: str, directory: str) -> ConfigurationErro
 
 
 def _servers(text: str, end: str) -> Servers:
-    """Read a URL. end: the white space that was behind it, which earlier releases took for a part of the namespace."""
+    """Read a URL.
+
+    Args:
+        end: the white space that was behind it, which earlier releases took for a part of the namespace.
+    """
     rest, _, query = text.removeprefix(SCHEME).partition("?")
     prefers = ""
     tls = None

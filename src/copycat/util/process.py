@@ -16,7 +16,8 @@ def process_name(path: str = "") -> str:
     """A name by which people recognise this process, such as `billing.py[4120]@worker-7`, in at most 64 bytes of UTF-8;
     of a long host name the end is missing.
 
-    path: of the program for which this one works; "": this is it.
+    Args:
+        path: of the program for which this one works; "": this is it.
     """
     path = path or (sys.argv[0] if sys.argv and sys.argv[0] not in ("", "-c") else "python")
     folder, program = os.path.split(path)

@@ -79,7 +79,8 @@ class Histogram:
 class CommitTimes:
     """The times that blocks take from a leader's log to its state. The clock is read twice for each, whatever it holds.
 
-    monotonic: gives the time in seconds.
+    Args:
+        monotonic: gives the time in seconds.
     """
 
     def __init__(self, monotonic: Callable[[], float]) -> None:

@@ -24,7 +24,8 @@ ELSEWHERE: Final = "another process of this host runs the member"
 class MemberApplication:
     """Answers for a server, or for a directory that is shared; it may be opened later.
 
-    others: answers at all other paths; None: there is nothing.
+    Args:
+        others: answers at all other paths; None: there is nothing.
     """
 
     def __init__(self, subject: RaftServer | SharedCopycat, others: Application | None = None) -> None:
@@ -88,7 +89,11 @@ def _require_reading(scope: Scope) -> None:
 
 
 async def _answer_runbook(scope: Scope, send: Send, addresses: str) -> None:
-    """Answer with a page for a browser, and with text for others. addresses: as for `runbooks.as_page`."""
+    """Answer with a page for a browser, and with text for others.
+
+    Args:
+        addresses: as for `runbooks.as_page`.
+    """
     _require_reading(scope)
     name = scope["path"].removeprefix(runbooks.PLACE)
     if "text/html" in (header(scope, "accept") or ""):
@@ -99,7 +104,11 @@ async def _answer_runbook(scope: Scope, send: Send, addresses: str) -> None:
 
 
 class HaltedApplication:
-    """Answers health checks for a member that does not run. why: it was removed, or has halted."""
+    """Answers health checks for a member that does not run.
+
+    Args:
+        why: it was removed, or has halted.
+    """
 
     def __init__(self, why: str) -> None:
         self._why = why

@@ -82,8 +82,9 @@ class HttpListener:
     At the limit, a new connection replaces the one that has waited longest for its client, so that idle connections
     cannot lock out a health check. It is refused only if every connection has a request in flight.
 
+    Args: sockets: The listening sockets.
+
     Args:
-        sockets: The listening sockets.
         server: The `uvicorn.Server` whose application answers. It listens on no socket itself.
         tls: The context for TLS; None for plain HTTP.
         http2: Makes the protocol for a client that speaks HTTP/2; None to treat that as an invalid request.
@@ -190,8 +191,9 @@ class HttpListener:
 class HttpConnection(asyncio.Protocol):
     """One accepted connection. It passes everything on to the protocol that the client speaks.
 
+    Attributes: protocol: uvicorn's protocol or an `Http2Protocol`; None until the first bytes say which.
+
     Attributes:
-        protocol: uvicorn's protocol or an `Http2Protocol`; None until the first bytes say which.
         is_streaming: Whether a response is being sent in several parts, as that of a watch is.
     """
 

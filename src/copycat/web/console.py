@@ -78,12 +78,13 @@ FOREIGN: Final = (
 class Console:
     """Shows the cluster that `cc` belongs to: `app.mount("/copycat", Console(cc))`.
 
-    cc: a Copycat, of `copycat` or `copycat.blocking`, which may be opened later; or a RaftServer.
-    allow: called with the ASGI scope of each request, and the name of an action, or None to look. It returns whether
-        that is allowed. It may be a coroutine function. None: callers from this host may look.
-    acts: whether these callers may also change the leader, take snapshots, end sessions.
-
     Raises ConfigurationError if `cc` is not a Copycat.
+
+    Args:
+        cc: a Copycat, of `copycat` or `copycat.blocking`, which may be opened later; or a RaftServer.
+        allow: called with the ASGI scope of each request, and the name of an action, or None to look. It returns
+            whether that is allowed. It may be a coroutine function. None: callers from this host may look.
+        acts: whether these callers may also change the leader, take snapshots, end sessions.
     """
 
     def __init__(self, cc: Any, *, allow: Allow | None = None, acts: bool = False) -> None:

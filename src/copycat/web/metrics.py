@@ -47,7 +47,11 @@ BOUND_NAMES = tuple(map(repr, BOUNDS))
 
 @dataclass(frozen=True, slots=True)
 class Metric:
-    """A name with all its values, at one moment. rows: by the values of the labels."""
+    """A name with all its values, at one moment.
+
+    Attributes:
+        rows: by the values of the labels.
+    """
 
     name: str
     kind: str
@@ -58,7 +62,11 @@ class Metric:
 
 @dataclass(frozen=True, slots=True)
 class Durations:
-    """A histogram at one moment. buckets: how many took no longer than each of BOUNDS."""
+    """A histogram at one moment.
+
+    Attributes:
+        buckets: how many took no longer than each of BOUNDS.
+    """
 
     name: str
     text: str
@@ -77,7 +85,11 @@ class Meter:
         self._seen: object = None  # what these were counted in
 
     def read(self, *, names_paths: bool = True) -> list[Metric | Durations]:
-        """All of it. names_paths: False adds all queues up. Raises ClosedError before the server is open."""
+        """All of it.
+
+        Args:
+            names_paths: False adds all queues up. Raises ClosedError before the server is open.
+        """
         server = self.server
         status = self.server.status()
         driver = server.driver
@@ -250,9 +262,10 @@ ANSWER_SECONDS = 1.0
 class Collector:
     """The metrics of `cc`, as prometheus-client wants them: `REGISTRY.register(Collector(cc))`.
 
-    cc: a Copycat with a replica, of `copycat` or `copycat.blocking`. It may be opened later.
-
     Raises ConfigurationError for a client, which counts nothing, and without prometheus-client.
+
+    Args:
+        cc: a Copycat with a replica, of `copycat` or `copycat.blocking`. It may be opened later.
     """
 
     def __init__(self, cc: Any) -> None:

@@ -76,8 +76,10 @@ class Source(Protocol):
 
 
 class MemberSource:
-    """The member of this process, which may see everything. client: what the process itself uses the cluster with, if
-    it does.
+    """The member of this process, which may see everything.
+
+    Args:
+        client: what the process itself uses the cluster with, if it does.
     """
 
     def __init__(self, server: RaftServer, client: RaftClient | None = None) -> None:

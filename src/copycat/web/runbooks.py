@@ -55,7 +55,11 @@ def _shown(link: re.Match[str]) -> str:
 
 
 def as_page(name: str, addresses: str = "") -> str:
-    """The same for a browser. addresses: of the members, for its commands; "" if they are not known."""
+    """The same for a browser.
+
+    Args:
+        addresses: of the members, for its commands; "" if they are not known.
+    """
     heading, text = _found(name)
     if addresses and "`copycat " in text:
         text = text.rstrip() + "\n" + _COMMANDS.format(addresses=addresses)

@@ -53,10 +53,15 @@ R = TypeVar("R")
 class Job:
     """The arguments of a client process.
 
-    members: the servers' addresses, as this process reaches them. slot: which of the clients it is, from 0 on.
-    life: how many client processes there were before it, in all slots; its process numbers are life, life + 1000 ….
-    file: where its history goes. began: when the run began, in seconds of the monotonic clock. era: seconds.
-    pace: seconds between two calls of each kind, on average. session: its timeout, in seconds.
+    Attributes:
+        members: the servers' addresses, as this process reaches them.
+        slot: which of the clients it is, from 0 on.
+        life: how many client processes there were before it, in all slots; its process numbers are life, life + 1000 ….
+        file: where its history goes.
+        began: when the run began, in seconds of the monotonic clock.
+        era: seconds.
+        pace: seconds between two calls of each kind, on average.
+        session: its timeout, in seconds.
     """
 
     members: str

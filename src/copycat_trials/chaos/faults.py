@@ -43,8 +43,9 @@ class Processes:
     """Servers and clients, as the ground of faults, which `suffer` brings about. What takes time is done by a task, one
     thing after another.
 
-    leader: who leads, as far as that is known. `done`: how many faults there were, as "KIND: WHAT". `undone`: those
-    that could not be done after all, with the reason.
+    Args:
+        leader: who leads, as far as that is known. `done`: how many faults there were, as "KIND: WHAT". `undone`: those
+            that could not be done after all, with the reason.
     """
 
     def __init__(
@@ -65,7 +66,8 @@ class Processes:
     async def suffer(self, seed: int, seconds: float, kinds: Iterable[str], without: Iterable[str] = ()) -> None:
         """Bring about faults of these kinds for so long; what was done is in the recorder. Then call `heal`.
 
-        without: what `impossible` found.
+        Args:
+            without: what `impossible` found.
         """
         faults = {f"{kind}: {what}": fault for kind, each in KINDS.items() for what, fault in each.items()}
         nemesis = Nemesis(self, faults, lambda action, has_begun: self.in_turn(note(action, has_begun)))
@@ -212,8 +214,11 @@ class Processes:
         return self.partition([name], [other for other in (*self.there(), *self.living_clients()) if other != name])
 
     def slow_link(self, source: str, target: str, latency: float, rate: float) -> End:
-        """Let all that passes between them take so many seconds longer. rate: bytes a second; 0 is no limit. Returns
-        what ends that."""
+        """Let all that passes between them take so many seconds longer.
+
+        Args:
+            rate: bytes a second; 0 is no limit. Returns what ends that.
+        """
         links = [link for link, _ in self.lanes([source], [target])]
         for link in links:
             link.delay = latency
@@ -332,7 +337,8 @@ KINDS: Final[Mapping[str, Mapping[str, Fault]]] = {
 def impossible(kinds: Sequence[str], why_no_clock: str | None = None) -> dict[str, str]:
     """Return which of these kinds of faults, or what of them, cannot be done on this machine, and why.
 
-    why_no_clock: why wall clocks cannot be shifted, if they cannot.
+    Args:
+        why_no_clock: why wall clocks cannot be shifted, if they cannot.
     """
     found = {}
     if "clock" in kinds and why_no_clock is not None:
@@ -351,7 +357,8 @@ def impossible(kinds: Sequence[str], why_no_clock: str | None = None) -> dict[st
 def in_turn(chooser: Random, kinds: Iterable[str], without: Iterable[str] = ()) -> Iterator[str]:
     """Yield "KIND: WHAT", again and again: each of these kinds before any comes again, and so everything of a kind.
 
-    without: what `impossible` found.
+    Args:
+        without: what `impossible` found.
     """
     possible = [kind for kind in kinds if kind not in without]
     left: dict[str, list[str]] = {kind: [] for kind in possible}

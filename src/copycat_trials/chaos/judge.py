@@ -59,8 +59,9 @@ State = tuple[int, ReplicaDump]  # the chain, which stands for every block up to
 def compare_members(directories: Mapping[str, Path], index: int, machines: Sequence[type[StateMachine]] = ()) -> Check:
     """4, 6, 27, 30: all logs are the same up to `index`, which all said to have applied, and lead to the same state.
 
+    Args: directories: The data directory of each member.
+
     Args:
-        directories: The data directory of each member.
         index: The log index at which to compare.
         machines: The state machines that the members load in addition to the ledger and the shipped ones.
     """

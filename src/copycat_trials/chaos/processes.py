@@ -18,7 +18,11 @@ OK_LINE = b'"type": "ok"'
 
 @dataclass(slots=True)
 class Life:
-    """One client process. killed_at: ns of the monotonic clock; None: it was not killed."""
+    """One client process.
+
+    Attributes:
+        killed_at: ns of the monotonic clock; None: it was not killed.
+    """
 
     job: Job
     process: asyncio.subprocess.Process
@@ -32,8 +36,9 @@ class Life:
 class ClientProcesses:
     """`count` client processes at a time, each in a slot of its own; what they write is in `directory`.
 
-    job: what all have in common; `members`, `slot`, `life` and `file` are filled in. now: ns of the
-        monotonic clock.
+    Args:
+        job: what all have in common; `members`, `slot`, `life` and `file` are filled in.
+        now: ns of the monotonic clock.
     """
 
     def __init__(self, directory: Path, servers: ChaosServers, count: int, job: Job, now: Callable[[], int]) -> None:

@@ -30,9 +30,12 @@ BOTH = tuple(Direction)
 
 @dataclass(slots=True)
 class Lane:
-    """One direction of a link. holds: how many faults hold it now; it is open when none does.
+    """One direction of a link.
 
-    cuts, flips: how many of the next chunks are cut in the middle, which ends their connection, or get a wrong bit.
+    Attributes:
+        holds: how many faults hold it now; it is open when none does.
+        cuts: how many of the next chunks are cut in the middle, which ends their connection, or get a wrong bit.
+        flips: how many of the next chunks are cut in the middle, which ends their connection, or get a wrong bit.
     """
 
     open: asyncio.Event
@@ -44,8 +47,12 @@ class Lane:
 class Link:
     """From `port` of this host to `target`. `start` before use, `close` after.
 
-    delay: seconds that everything takes longer, each way. bytes_per_second: how much passes each way, or None.
-    random: where a cut and a flipped bit fall.
+    Args:
+        random: where a cut and a flipped bit fall.
+
+    Attributes:
+        delay: seconds that everything takes longer, each way.
+        bytes_per_second: how much passes each way, or None.
     """
 
     def __init__(

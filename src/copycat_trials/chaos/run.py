@@ -37,7 +37,14 @@ JUDGE = NUMBERS_STEP - 1  # the first process number of who reads everything in 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
-    """The settings of a run. kinds: keys of `faults.KINDS`. era, pace, session: as of a client's Job."""
+    """The settings of a run.
+
+    Attributes:
+        kinds: keys of `faults.KINDS`.
+        era: as of a client's Job.
+        pace: as of a client's Job.
+        session: as of a client's Job.
+    """
 
     seconds: float
     kinds: tuple[str, ...]
@@ -53,9 +60,12 @@ class Settings:
 class Verdict:
     """The verdict on a run.
 
-    oldest_answer_seconds: the greatest age of a SERIALIZABLE answer.
-    problems: what must not be, besides breaches of `checks`. impossible: faults that this machine cannot bring about,
-    and why. faults: how many of each there were. ended_by_their_disk: members, as they must when it fails.
+    Attributes:
+        oldest_answer_seconds: the greatest age of a SERIALIZABLE answer.
+        problems: what must not be, besides breaches of `checks`.
+        impossible: faults that this machine cannot bring about, and why.
+        faults: how many of each there were.
+        ended_by_their_disk: members, as they must when it fails.
     """
 
     settings: dict[str, Any]

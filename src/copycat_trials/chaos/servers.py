@@ -34,8 +34,9 @@ GLANCE_SECONDS, GLANCES_MAX = 0.001, 300  # at a process, until it is seen at wo
 class ChaosServers(LocalCluster):
     """A LocalCluster behind proxies. `open` before use; `close` ends every process and proxy.
 
-    clients: how many have proxies of their own, named "client-0" and so on.
-    clock_library: what makes wall clocks jump, from `build_library`; None: nothing does.
+    Args:
+        clients: how many have proxies of their own, named "client-0" and so on.
+        clock_library: what makes wall clocks jump, from `build_library`; None: nothing does.
     """
 
     def __init__(

@@ -48,7 +48,12 @@ class Band:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Stroke:
-    """An operation, in ns. slot: of its client. row: its kind."""
+    """An operation, in ns.
+
+    Attributes:
+        slot: of its client.
+        row: its kind.
+    """
 
     slot: int
     row: str
@@ -61,7 +66,10 @@ class Stroke:
 class Picture:
     """The picture of a run, in numbers. Times in ns.
 
-    leaders: from when on who leads, or None. writes: when each was acknowledged. healed: when faults were over.
+    Attributes:
+        leaders: from when on who leads, or None.
+        writes: when each was acknowledged.
+        healed: when faults were over.
     """
 
     begins: int
@@ -74,7 +82,11 @@ class Picture:
 
 
 def picture_of(history: History, slots: Mapping[int, int]) -> Picture:
-    """Gather what the history shows. slots: the slot of each life, as process numbers have it."""
+    """Gather what the history shows.
+
+    Args:
+        slots: the slot of each life, as process numbers have it.
+    """
     times = [event.time for event in history.events if event.process != NEMESIS] or [0, 1]
     begins = times[0]
     ends = max(times[-1], times[0] + 1)

@@ -17,8 +17,9 @@ from typing import Final, NamedTuple
 class Knob(NamedTuple):
     """A constant of the product.
 
+    Attributes: constant: Its name.
+
     Attributes:
-        constant: Its name.
         modules: The module of `copycat` that defines it, followed by those that import it.
         least: The lowest value with which the product must work. Its type is that of the constant.
     """

@@ -66,11 +66,16 @@ COUNTERS = ("checked", "marks", "messages", "faults")
 class Report:
     """The report of a seed. `problems` are what must not be; empty: all is well.
 
-    seconds: simulated. events: deliveries, jobs of disks and faults, of which `trace` is the hash. elections: terms
-    that had a leader. checked: what the judges looked at. marks: which of MARKS were reached, how often. messages: that
-    members received of one another. faults: by kind, what was done and what came of it. actions: the faults that were
-    begun, within `fault_seconds`. outages: of a schedule in which leaders are lost, for how long there was no leader
-    each time.
+    Attributes:
+        seconds: simulated.
+        events: deliveries, jobs of disks and faults, of which `trace` is the hash.
+        elections: terms that had a leader.
+        checked: what the judges looked at.
+        marks: which of MARKS were reached, how often.
+        messages: that members received of one another.
+        faults: by kind, what was done and what came of it.
+        actions: the faults that were begun, within `fault_seconds`.
+        outages: of a schedule in which leaders are lost, for how long there was no leader each time.
     """
 
     seed: int
@@ -114,7 +119,10 @@ def run_seed(
 ) -> Report:
     """Simulate the cluster, work and faults of a seed. Always returns: what went wrong is in the report.
 
-    settings and actions are given instead of drawn, for example from a `script`. options: more of each RaftServer.
+    settings and actions are given instead of drawn, for example from a `script`.
+
+    Args:
+        options: more of each RaftServer.
     """
     report = Report(seed=seed, settings=settings or Settings.of_seed(seed), fault_seconds=seconds)
 
@@ -207,7 +215,10 @@ Play = Callable[[SimulatedCluster, Workload], Coroutine[Any, Any, None]]
 
 def simulated(report: Report, play: Play, options: Mapping[str, Any] | None = None) -> Report:
     """Let `play` happen in a cluster with the report's settings, and return the report, with all that came of it and
-    all that went wrong. options: more of each RaftServer.
+    all that went wrong.
+
+    Args:
+        options: more of each RaftServer.
     """
     settings = report.settings
     began = time.process_time()  # for the report; nothing depends on it

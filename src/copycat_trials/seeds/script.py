@@ -49,7 +49,11 @@ class ScriptError(UsageError, ValueError):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Script:
-    """A simulation, fault by fault. `about`: what it shows, in lines of text. seconds: how long faults go on."""
+    """A simulation, fault by fault. `about`: what it shows, in lines of text.
+
+    Attributes:
+        seconds: how long faults go on.
+    """
 
     seed: int
     seconds: float

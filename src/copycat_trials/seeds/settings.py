@@ -91,17 +91,27 @@ CALM_SECONDS = 5.0
 class Settings:
     """The settings that a seed draws. Times in seconds.
 
-    append_bytes_max: of what one append carries; install_bytes_max: a piece of a snapshot. snapshot_log_size: bytes by
-    which a log grows between two. latency: of links, from and to. bandwidth: of links, in bytes a second; 0 is no
-    limit. mixed: 1 when members have times and sizes of their own. forming: when the last member comes for the first
-    time; 0: with the others. former: how many members have come and gone before. upgrade: when members begin with an
-    earlier release and are upgraded, for how long nothing may have changed before levels rise; 0: they are not.
-    work: keys of `workload.WORKS`. pace: seconds for each call of a kind. faults: keys of `faults.FAULTS`, one of which
-    begins every `fault_pause` on average, and lasts `fault_length` at most. last: those that begin last, in order.
-
-    knobs: lowered bounds, as `name=value` of `knobs.KNOBS`. step_seconds: the longest time that a step of a scan takes.
-    snapshot_interval, check_interval, backup_interval: between two snapshots, state checks and backups; for the last
-    two, 0 is never.
+    Attributes:
+        append_bytes_max: of what one append carries
+        install_bytes_max: a piece of a snapshot.
+        snapshot_log_size: bytes by which a log grows between two.
+        latency: of links, from and to.
+        bandwidth: of links, in bytes a second; 0 is no limit.
+        mixed: 1 when members have times and sizes of their own.
+        forming: when the last member comes for the first time; 0: with the others.
+        former: how many members have come and gone before.
+        upgrade: when members begin with an earlier release and are upgraded, for how long nothing may have changed
+            before levels rise; 0: they are not.
+        work: keys of `workload.WORKS`.
+        pace: seconds for each call of a kind.
+        faults: keys of `faults.FAULTS`, one of which begins every `fault_pause` on average, and lasts `fault_length` at
+            most.
+        last: those that begin last, in order.
+        knobs: lowered bounds, as `name=value` of `knobs.KNOBS`.
+        step_seconds: the longest time that a step of a scan takes.
+        snapshot_interval: between two snapshots, state checks and backups; for the last two, 0 is never.
+        check_interval: between two snapshots, state checks and backups; for the last two, 0 is never.
+        backup_interval: between two snapshots, state checks and backups; for the last two, 0 is never.
     """
 
     members: int = 3

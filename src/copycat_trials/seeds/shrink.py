@@ -49,7 +49,8 @@ def shrink(
     """Find a smaller script that fails as `script` does, in a limited number of runs; its first problem says how that
     is.
 
-    tell: called with every step. Raises UsageError when `script` does not fail.
+    Args:
+        tell: called with every step. Raises UsageError when `script` does not fail.
     """
     return _Shrinking(script, tries, run, tell).result()
 

@@ -40,8 +40,12 @@ CONCLUDE_SECONDS = 60.0  # the longest session has ended by then
 class ClaimWork(Work):
     """Every client claims the one thing at this path, which is of this kind, and makes sure that it holds it.
 
-    rule: the invariant's number. uses: how often one uses what it holds. model: of the history.
-    everything: the most that one can ask for, as `ask` has it. is_shared: whether several may hold at a time.
+    Attributes:
+        rule: the invariant's number.
+        uses: how often one uses what it holds.
+        model: of the history.
+        everything: the most that one can ask for, as `ask` has it.
+        is_shared: whether several may hold at a time.
     """
 
     kind: ClassVar[type[Claimant]]

@@ -150,7 +150,11 @@ class ReadersWork(Work):
 
 
 def _holes(seen: Iterable[tuple[str, str, int]]) -> Iterator[str]:
-    """Yield what guests have not heard, and were not told of. seen: what, by which guest, and the number, in order."""
+    """Yield what guests have not heard, and were not told of.
+
+    Args:
+        seen: what, by which guest, and the number, in order.
+    """
     published: dict[str, set[int]] = {}
     spans: dict[str, list[list[int]]] = {}  # by guest, what was heard between two gaps
     for what, guest, number in seen:
@@ -168,7 +172,11 @@ def _holes(seen: Iterable[tuple[str, str, int]]) -> Iterator[str]:
 
 
 def _taken(acts: Iterable[tuple[int, str, str, list[Any]]]) -> Iterator[str]:
-    """Yield the backups that guests were given without the right. acts: index, whose, what, and its arguments."""
+    """Yield the backups that guests were given without the right.
+
+    Args:
+        acts: index, whose, what, and its arguments.
+    """
     is_on = False
     may = set[str]()
     for index, who, act, arguments in acts:

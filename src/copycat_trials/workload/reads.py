@@ -123,8 +123,11 @@ async def look_alone(work: Work, ledger: Ledger, age: Callable[[], float | None]
 class Answer:
     """The answer to a look.
 
-    told, shown: the most that any client had seen before it was asked for, and that this one had before it came.
-    before: how many appends its client had called when it asked. asked: when that was, in ns.
+    Attributes:
+        told: the most that any client had seen before it was asked for, and that this one had before it came.
+        shown: the most that any client had seen before it was asked for, and that this one had before it came.
+        before: how many appends its client had called when it asked.
+        asked: when that was, in ns.
     """
 
     name: str
@@ -234,7 +237,8 @@ class Knowledge:
     def differences(self, indices: list[int], entries: list[str]) -> Iterator[str]:
         """Yield what was not the state at its index, or lacks what the client had appended before.
 
-        indices: of the log, at which each of these entries was appended.
+        Args:
+            indices: of the log, at which each of these entries was appended.
         """
         # By number of calls, how many entries there are at least once all of these were executed.
         own = {name: [0, *accumulate((at + 1 for at in mine), max)] for name, mine in self._appended.items()}

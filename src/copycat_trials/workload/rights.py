@@ -125,7 +125,8 @@ async def open_guest(ground: ClientGround, name: str, guest: str) -> Copycat:
 def may_write(acts: Sequence[tuple[int, str, Sequence[Any]]], guest: str, index: int) -> bool:
     """Whether the guest had the right to, by what had been done before this index.
 
-    acts: from the log, each with its index, the act and its arguments.
+    Args:
+        acts: from the log, each with its index, the act and its arguments.
     """
     is_on = False
     rights = 0

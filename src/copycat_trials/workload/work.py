@@ -90,9 +90,11 @@ class Counts:
 class Site:
     """The place where all work is done, and written down.
 
-    pace: seconds for each call, on average. stay: seconds, at most, between two uses of what one holds.
-    era: seconds after which clients turn to new keys and resources, so that each has a history that can be checked;
-    0: they never do.
+    Args:
+        pace: seconds for each call, on average.
+        stay: seconds, at most, between two uses of what one holds.
+        era: seconds after which clients turn to new keys and resources, so that each has a history that can be checked;
+            0: they never do.
     """
 
     def __init__(
@@ -121,7 +123,8 @@ BREACH: Final = "breach"  # the note of a client that saw one itself
 class Work:
     """Subclass, with `use` and `judge`. One object for all clients of a process, which records what they did.
 
-    path: of the resource.
+    Attributes:
+        path: of the resource.
     """
 
     path: ClassVar[str]
@@ -223,7 +226,8 @@ class Work:
         """Act again and again, whatever becomes of it; `act` gets how many calls to make in one turn, one of
         `bursts`. As many are followed by as long a pause: in the end the pace alone says how much was done.
 
-        share: of all calls that are made here, where others make the rest.
+        Args:
+            share: of all calls that are made here, where others make the rest.
         """
         while not self.site.is_over:
             calls = chooser.choice(bursts)
@@ -272,8 +276,10 @@ class Work:
 class Check:
     """The verdict on one promise.
 
-    checked: how much there was to look at, in `parts`. breaches: in words, after the number of the invariant; empty:
-    none was found. undecided: parts of the history for which the time did not suffice.
+    Attributes:
+        checked: how much there was to look at, in `parts`.
+        breaches: in words, after the number of the invariant; empty: none was found.
+        undecided: parts of the history for which the time did not suffice.
     """
 
     name: str
@@ -318,7 +324,11 @@ STEPS_MAX = 5_000_000  # for each part: some seconds
 
 
 def linearizable(history: History, path: str, model: Model[Any], rule: str) -> Check:
-    """The check that all calls to a resource fit one order of single moments. rule: the number of the invariant."""
+    """The check that all calls to a resource fit one order of single moments.
+
+    Args:
+        rule: the number of the invariant.
+    """
     verdict = check(of_kind(history, path), model, steps_max=STEPS_MAX)
     is_kept = verdict.conclusion is Conclusion.LINEARIZABLE
     found = () if is_kept else (f"{rule}: {part}" for part in verdict.explanation.split("\n\n"))
@@ -402,11 +412,14 @@ class _Thing:
 
 
 def judge_holders(history: History, path: str, rule: str, *, is_shared: bool = False) -> Check:
-    """The check that no client holds what another was granted since; is_shared: that no more is held than there is.
+    """The check that no client holds what another was granted since;
 
     A lock has one holder, and a semaphore no more than it has permits.
 
     Source: reliability §1 (21, 22).
+
+    Args:
+        is_shared: that no more is held than there is.
     """
     things: dict[Hashable, _Thing] = defaultdict(_Thing)
     breaches = [*breaches_seen(history, path)]

@@ -98,7 +98,11 @@ class WorkersWork(Work):
             await self.repeat(chooser, lambda _: act())
 
     async def _put_once(self, put: partial[asyncio.Future[bool]], item: str, *, is_unsure: bool) -> None:
-        """Put an item until it is certain. is_unsure: put it again although it is."""
+        """Put an item until it is certain.
+
+        Args:
+            is_unsure: put it again although it is.
+        """
         is_there = False
         while not self.site.is_over:
             try:

@@ -50,7 +50,11 @@ class LockHandle(Protocol):
 
 
 class DirectoryLock(LockHandle, Protocol):
-    """The lock of a directory. may_move: whether its path may come to lead to another, so that `check` makes sense."""
+    """The lock of a directory.
+
+    Attributes:
+        may_move: whether its path may come to lead to another, so that `check` makes sense.
+    """
 
     may_move: bool
 
@@ -142,8 +146,9 @@ class OsDisk:
 
     It can keep to one directory, which is then the same for it wherever that is moved: see `Place`.
 
-    group: of this host, by its name or number, to which the directory is given that is entered. Then files are 0660
-    and directories 2770 there, for every disk. Raises: as `group_number`.
+    Args:
+        group: of this host, by its name or number, to which the directory is given that is entered. Then files are 0660
+            and directories 2770 there, for every disk. Raises: as `group_number`.
     """
 
     def __init__(self, group: str | int | None = None) -> None:

@@ -93,10 +93,15 @@ class SnapshotReport:
 class Inspection:
     """A data directory as it was found, or one file.
 
-    metadata: the newest sound copy. first_index, last_index: of the sound log that goes on from the newest sound
-    snapshot, last_index = first_index - 1 for none. faulty_from: the first index that was durable and is lost;
-    lost_to: the highest that is known to have been, at least. diverged_at: the index at which the member's state was
-    found not to be that of the others, 0 for none. notes: what is no damage, and worth knowing.
+    Attributes:
+        metadata: the newest sound copy.
+        first_index: of the sound log that goes on from the newest sound snapshot, last_index = first_index - 1 for
+            none.
+        last_index: of the sound log that goes on from the newest sound snapshot, last_index = first_index - 1 for none.
+        faulty_from: the first index that was durable and is lost
+        lost_to: the highest that is known to have been, at least.
+        diverged_at: the index at which the member's state was found not to be that of the others, 0 for none.
+        notes: what is no damage, and worth knowing.
     """
 
     where: str

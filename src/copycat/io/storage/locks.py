@@ -64,7 +64,8 @@ class Place:
     No link in the directory is followed. What root makes there belongs to the directory's owner, and what any user
     makes in the directory of a group to that group.
 
-    descriptor: -1 once it is closed. Raises: OSError. Source: openat(2).
+    Attributes:
+        descriptor: -1 once it is closed. Raises: OSError. Source: openat(2).
     """
 
     def __init__(self, path: str) -> None:
@@ -186,7 +187,12 @@ class Place:
 
 def make_directory(path: str, group: int | None = None, *, is_above: bool = False) -> None:
     """Make one in a directory that is there, unless it is, too. Only its owner may enter it: that of the other, if this
-    is root. group: whose users may, too. is_above: it is on their way only, and is made as `mkdir -p` would."""
+    is root.
+
+    Args:
+        group: whose users may, too.
+        is_above: it is on their way only, and is made as `mkdir -p` would.
+    """
     above, name = os.path.split(os.path.abspath(path))
     within = os.open(above, _DIRECTORY)
     try:
@@ -415,10 +421,12 @@ def lock_file(path: str, opening: Callable[[], int]) -> FileLock:
 
 
 class PlaceLock:
-    """Locks a directory: see above. notes: lines for the file, after the first, which names this process. inherited:
-    more of them, each if the last who had the directory left it there.
+    """Locks a directory: see above.
 
-    on_close: called once it is free again. Raises: DirectoryInUseError naming who has it; OSError.
+    Args:
+        notes: lines for the file, after the first, which names this process.
+        inherited: more of them, each if the last who had the directory left it there.
+        on_close: called once it is free again. Raises: DirectoryInUseError naming who has it; OSError.
     """
 
     may_move = True

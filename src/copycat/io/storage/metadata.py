@@ -34,8 +34,11 @@ _CHECKSUM = struct.Struct("<I")
 
 class Levels(msgspec.Struct, frozen=True, omit_defaults=True):
     """By name, but for those at 1: the levels `in_force`, and `tried`, to which a member that is alone could go at its
-    latest start. tried_since_ms: when, by the wall clock, the first start in a row was that could, 0 when all could;
-    None, which an earlier release leaves of it, when that is not known.
+    latest start.
+
+    Attributes:
+        tried_since_ms: when, by the wall clock, the first start in a row was that could, 0 when all could; None, which
+            an earlier release leaves of it, when that is not known.
     """
 
     in_force: dict[str, int] = {}

@@ -63,8 +63,9 @@ class Snapshots:
     ) -> "Snapshots":
         """Find the snapshots by their headers, and remove what was left unfinished.
 
-        spare_bytes: the room on the disk that none of them takes: the log needs it more.
-        Raises: ForeignDirectoryError for another cluster's snapshot or an unknown format version; OSError.
+        Args:
+            spare_bytes: the room on the disk that none of them takes: the log needs it more. Raises:
+                ForeignDirectoryError for another cluster's snapshot or an unknown format version; OSError.
         """
         snapshots = cls(disk, directory, name, cluster_id, spare_bytes)
         snapshots._find()
@@ -100,11 +101,12 @@ class Snapshots:
     def newest(self, read: Callable[[SnapshotFile], object] = SnapshotFile.verify) -> SnapshotFile | None:
         """The newest snapshot, all of it verified; None if there is none.
 
-        read: reads all its chunks, so that one pass is enough. What came of one that has rotted is of no use.
-
         One that has rotted is set aside with a warning, and the one before it is taken; older ones than the two that
         are kept then are removed. Raises: CorruptionError if there are some and none is sound, which leaves them; and
         what `read` raises of a sound one.
+
+        Args:
+            read: reads all its chunks, so that one pass is enough. What came of one that has rotted is of no use.
         """
         bad = dict(self._bad)
         for file in self._kept:
@@ -415,7 +417,8 @@ class IncomingFile(_Unfinished):
 class Aside:
     """A file that is written from its start to its end under a name that no opening believes in.
 
-    require_room: raises OSError when the disk has none for so many bytes more.
+    Args:
+        require_room: raises OSError when the disk has none for so many bytes more.
     """
 
     def __init__(self, disk: Disk, path: str, require_room: Callable[[int], None] = lambda _size: None) -> None:

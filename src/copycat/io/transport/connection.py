@@ -86,8 +86,13 @@ class Window:
 
     Source: S. Shalunov and others, "Low Extra Delay Background Transport (LEDBAT)", RFC 6817, has the same aim.
 
-    Sizes are in bytes, times in seconds. size: how much may be under way. heard: how much the other side has read so
-    far. round_trip: how long the latest mark took. is_passed: to be set when a small frame goes before large ones.
+    Sizes are in bytes, times in seconds.
+
+    Attributes:
+        size: how much may be under way.
+        heard: how much the other side has read so far.
+        round_trip: how long the latest mark took.
+        is_passed: to be set when a small frame goes before large ones.
     """
 
     __slots__ = (
@@ -706,8 +711,12 @@ class FairQueue:
     leaves in parts, if the other side takes them, and small ones pass in between. Of several large frames, one follows
     the other.
 
-    lines: of those that wait; empty while the connection has room. together: so many bytes are worth a write before the
-    turn of the loop is over. Call `send_waiting` whenever the connection says that it is writable.
+    Args:
+        together: so many bytes are worth a write before the turn of the loop is over. Call `send_waiting` whenever the
+            connection says that it is writable.
+
+    Attributes:
+        lines: of those that wait; empty while the connection has room.
     """
 
     def __init__(self, connection: Connection, *, together: int) -> None:

@@ -111,8 +111,10 @@ class FrameDecoder:
 
     `max_frame` bounds a payload in bytes; the first frame, the greeting, is bounded by the smaller of that and
     MAX_GREETING. After `feed` has raised, the decoder is spent: drop the connection.
-    instead: what to do about a frame beyond `max_frame`, if it is one that others may send, of MAX_FRAME at most: it is
-    passed over, and another handed over in its place. None, or if that gives None: it is an offence.
+
+    Attributes:
+        instead: what to do about a frame beyond `max_frame`, if it is one that others may send, of MAX_FRAME at most:
+            it is passed over, and another handed over in its place. None, or if that gives None: it is an offence.
     """
 
     __slots__ = (

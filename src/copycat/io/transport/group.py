@@ -72,8 +72,9 @@ class Limits(Struct, frozen=True, kw_only=True):
 class ConnectionGroup:
     """The connections of one listener, or those dialled from one loop, and their counters.
 
+    Args: limits: The limits of the group and of each connection.
+
     Args:
-        limits: The limits of the group and of each connection.
         extra_descriptors: How many of the descriptors that are kept for files and members its connections may take.
     """
 

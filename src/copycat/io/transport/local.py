@@ -61,9 +61,11 @@ class LocalRegistry:
 class LocalTransport(GroupedTransport):
     """A `Transport` within the process. Transports that share a registry reach each other.
 
-    `registry` None makes a network of its own, reachable as `.registry`. refusal: why an address without a listener
-    cannot be reached, for people, or what says so then. principal: who dials, as listeners see it; what a certificate
-    would say.
+    `registry` None makes a network of its own, reachable as `.registry`.
+
+    Args:
+        refusal: why an address without a listener cannot be reached, for people, or what says so then.
+        principal: who dials, as listeners see it; what a certificate would say.
     """
 
     def __init__(

@@ -126,16 +126,17 @@ async def look_up(address: Address) -> list[str]:
 class TcpTransport(GroupedTransport, Buildable):
     """A `Transport` over TCP.
 
-    tls: the key and certificate of this process, and the CA that it trusts: a PEM file, a directory, or an
-        ssl.SSLContext (see `credentials`). Callers without a certificate of that CA are refused.
-    tls_optional: accept connections without TLS as well, and dial both ways, while a cluster moves to TLS.
-    ssl_context: replaces `tls` for outgoing connections; certificates then name no user.
-    server_ssl_context: replaces `tls` for incoming connections.
-    insecure: accept connections from other hosts without TLS, on a network that you trust. This is logged.
-    max_frame: the largest frame, in bytes.
-    max_buffered: bytes that may wait for a peer that does not read; then the connection is closed.
-    handshake_timeout: seconds that a caller may take to introduce itself.
-    max_connections: connections that a port accepts; the limit of open files (`ulimit -n`) holds, too.
+    Args:
+        tls: the key and certificate of this process, and the CA that it trusts: a PEM file, a directory, or an
+            ssl.SSLContext (see `credentials`). Callers without a certificate of that CA are refused.
+        tls_optional: accept connections without TLS as well, and dial both ways, while a cluster moves to TLS.
+        ssl_context: replaces `tls` for outgoing connections; certificates then name no user.
+        server_ssl_context: replaces `tls` for incoming connections.
+        insecure: accept connections from other hosts without TLS, on a network that you trust. This is logged.
+        max_frame: the largest frame, in bytes.
+        max_buffered: bytes that may wait for a peer that does not read; then the connection is closed.
+        handshake_timeout: seconds that a caller may take to introduce itself.
+        max_connections: connections that a port accepts; the limit of open files (`ulimit -n`) holds, too.
     """
 
     def __init__(
@@ -309,8 +310,10 @@ class TcpServer(GroupedServer):
 class _Door:
     """The door of a listener with TLS, which decides who gets in.
 
-    limit: of connections, beyond which only members are taken. is_named: certificates have to say whose they are.
-    is_open: callers without one get in all the same.
+    Args:
+        limit: of connections, beyond which only members are taken.
+        is_named: certificates have to say whose they are.
+        is_open: callers without one get in all the same.
     """
 
     def __init__(self, accept: Accept, group: ConnectionGroup, limit: int, *, is_named: bool, is_open: bool) -> None:
@@ -348,8 +351,11 @@ class _TcpConnection(FramedConnection):
 
 
 class _TlsDial(Struct, frozen=True):
-    """The way in which TLS is spoken to a listener. is_optional: one that does not speak it is dialled again
-    without."""
+    """The way in which TLS is spoken to a listener.
+
+    Attributes:
+        is_optional: one that does not speak it is dialled again without.
+    """
 
     context: ssl.SSLContext
     is_named: bool = False

@@ -64,8 +64,9 @@ class RenewedFiles(Generic[T]):
     `tls.key`, `tls.crt` and `ca.crt`. This is the result of `read` for either: `newest` is of the latest files that can
     be used.
 
-    read: is given the path, and what it made of it before, if anything. Raises ConfigurationError when the first files
-    cannot be used.
+    Args:
+        read: is given the path, and what it made of it before, if anything. Raises ConfigurationError when the first
+            files cannot be used.
     """
 
     def __init__(self, path: Path, read: Callable[[Path, T | None], T]) -> None:
@@ -98,7 +99,11 @@ def load(context: ssl.SSLContext, path: Path) -> None:
 
 @contextmanager
 def explained(path: Path, wanted: str) -> Iterator[None]:
-    """Raises ConfigurationError for what goes wrong with these files inside. wanted: what they have to hold."""
+    """Raises ConfigurationError for what goes wrong with these files inside.
+
+    Args:
+        wanted: what they have to hold.
+    """
     try:
         yield
     except ssl.SSLError as error:
@@ -163,7 +168,9 @@ def no_password() -> str:
 class Contexts(Struct, frozen=True, kw_only=True):
     """The contexts that new connections use.
 
-    principal, ends_at: whose the own certificate is, and until when, in seconds since 1970; None in a program's own.
+    Attributes:
+        principal: whose the own certificate is, and until when, in seconds since 1970; None in a program's own.
+        ends_at: whose the own certificate is, and until when, in seconds since 1970; None in a program's own.
     """
 
     dialling: ssl.SSLContext
@@ -304,13 +311,17 @@ def read(path: Path) -> Contexts:
 class ForeignCredentials:
     """The certificate that a listener shows to callers that are no Copycats, whatever it names.
 
-    context: for the listener. Each new connection gets what the files held at the latest `look`, and nothing older: a
-    CA that was taken out is trusted no more.
-    asks: callers need a certificate of one of the CAs there. insists: False lets in those who show none, too.
-    protocols: what is spoken there, by the names of ALPN, the preferred first; none: callers do not ask. ends_at: when
-    the certificate ends, in seconds since 1970.
-
     Raises ConfigurationError, saying what is wrong with the files.
+
+    Args:
+        asks: callers need a certificate of one of the CAs there.
+        insists: False lets in those who show none, too.
+        protocols: what is spoken there, by the names of ALPN, the preferred first; none: callers do not ask.
+
+    Attributes:
+        context: for the listener. Each new connection gets what the files held at the latest `look`, and nothing older:
+            a CA that was taken out is trusted no more.
+        ends_at: when the certificate ends, in seconds since 1970.
     """
 
     def __init__(self, path: Path, *, asks: bool = True, insists: bool = True, protocols: Sequence[str] = ()) -> None:
@@ -391,8 +402,12 @@ class NotTlsError(ConnectionError):
 
 
 class TlsLayer(asyncio.Transport, asyncio.Protocol):
-    """The base of both ends of a TLS connection. above: the connection. is_named: certificates have to say whose they
-    are."""
+    """The base of both ends of a TLS connection.
+
+    Args:
+        above: the connection.
+        is_named: certificates have to say whose they are.
+    """
 
     def __init__(self, above: FramedConnection, *, is_named: bool) -> None:
         super().__init__()
@@ -632,7 +647,9 @@ class DialledTls(TlsLayer):
 class AcceptedTls(TlsLayer):
     """The listener's end. The connection above begins at once, so that it is counted, and has a deadline.
 
-    context: gives the newest one. turnstile: lets the steps of handshakes through.
+    Args:
+        context: gives the newest one.
+        turnstile: lets the steps of handshakes through.
     """
 
     def __init__(

@@ -42,7 +42,9 @@ class Principal(Struct, frozen=True):
     """The owner of a certificate: a member of the cluster, by its id, or a user, by name.
 
     A certificate of Copycat has one URI among its alternative names: `copycat:member/ID` or `copycat:user/NAME`.
-    serial: its number, in hexadecimal.
+
+    Attributes:
+        serial: its number, in hexadecimal.
     """
 
     role: Role

@@ -86,14 +86,15 @@ async def fetch_backup(
 ) -> Backup:
     """Write a backup of the cluster at these addresses to `path`, which is a new file unless `force`.
 
-    timeout: in seconds, how long to look for a leader, and to wait for each answer of it.
-    run_job: runs a call that writes to the disk; by default on a thread.
-
     Raises: ConfigurationError if there is such a file already; NoLeaderError or ConnectError, with what was tried, when
     no leader was found or it was lost again and again; AuthenticationError, at once, when no server takes this client,
     and one will not by its certificate; StorageError when the leader cannot take a snapshot, or the file
     cannot be written; CorruptionError when what came is not sound. Nothing is left of it then; nor when cancelled, or
     else all of it, if that came too late.
+
+    Args:
+        timeout: in seconds, how long to look for a leader, and to wait for each answer of it.
+        run_job: runs a call that writes to the disk; by default on a thread.
     """
     known = list(dict.fromkeys(addresses))
     disk = disk if disk is not None else OsDisk()

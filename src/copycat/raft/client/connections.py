@@ -74,8 +74,10 @@ _OF_REQUESTS = frozenset({Tag.ANSWER, Tag.QUERY_REFUSED})
 
 class Carried(Struct, frozen=True):
     """The bytes that a connection has carried so far, and whether more is under way: `is_receiving` a frame has begun
-    to arrive; `is_sending` something has left, and the other side's system has not acknowledged it. round_trip: how
-    long an answer of that system takes at most, in seconds; 0 if that is not known.
+    to arrive; `is_sending` something has left, and the other side's system has not acknowledged it.
+
+    Attributes:
+        round_trip: how long an answer of that system takes at most, in seconds; 0 if that is not known.
     """
 
     received: int = 0
@@ -94,8 +96,10 @@ class Carried(Struct, frozen=True):
 class Channel(Struct, eq=False):
     """One client's part of a connection.
 
-    handler: gets every frame until it is closed. on_close: called once, when the connection is lost, with the error if
-    there was one; not after `close`. on_writable: called whenever `writable` is True again.
+    Attributes:
+        handler: gets every frame until it is closed.
+        on_close: called once, when the connection is lost, with the error if there was one; not after `close`.
+        on_writable: called whenever `writable` is True again.
     """
 
     shared: "SharedConnection"
@@ -397,7 +401,9 @@ def _takes_parts(connection: Connection) -> bool:
 class ConnectionPool:
     """The connections of those clients of the running loop that have one transport: one to each server.
 
-    transport: dials. is_owned: whether it is closed with the last client.
+    Args:
+        transport: dials.
+        is_owned: whether it is closed with the last client.
     """
 
     def __init__(self, transport: Transport, *, is_owned: bool = False) -> None:
@@ -525,7 +531,8 @@ class Heartbeat:
     server was silent for a moment, it is asked for a sign of life, once for all clients of the connection. Sessions of
     the usual length say enough for that not to happen. The server must be one that echoes marks.
 
-    close_tap: takes the connection back from other threads.
+    Args:
+        close_tap: takes the connection back from other threads.
     """
 
     def __init__(self, connection: FramedConnection, close_tap: Callable[[], object]) -> None:
@@ -565,7 +572,11 @@ class Contact:
         self._lost_at: float | None = None
 
     def lost(self, since: float, now: float, why: str) -> None:
-        """Since then no server confirms some client's session. why: what was tried, and why it failed."""
+        """Since then no server confirms some client's session.
+
+        Args:
+            why: what was tried, and why it failed.
+        """
         if self._lost_at is None:
             self._lost_at = since
             _log.warning("no contact with the cluster for %.1f s: %s", now - since, why, extra={"why": why})

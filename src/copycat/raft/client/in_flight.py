@@ -75,7 +75,8 @@ Token = Any
 class Resolved(Struct):
     """Results came, in the order of calls. A result may be a Failure.
 
-    index: in the log, of the last one, if they are of commands.
+    Attributes:
+        index: in the log, of the last one, if they are of commands.
     """
 
     tokens: list[Token]
@@ -91,7 +92,8 @@ class SessionBegun(Struct):
 class RegistrationRefused(Struct):
     """There will be no session: the servers do not grant what was asked for.
 
-    is_full: the user has as many sessions as it may have, so there may be one later, and the client asks again.
+    Attributes:
+        is_full: the user has as many sessions as it may have, so there may be one later, and the client asks again.
     """
 
     detail: str
@@ -111,7 +113,9 @@ class Delivered(Struct):
 class CommandsRefused(Struct):
     """Commands that certainly did not happen and will not, because waiting would not help.
 
-    detail: why. operations: theirs, if that was perhaps only for the sake of other calls.
+    Attributes:
+        detail: why.
+        operations: theirs, if that was perhaps only for the sake of other calls.
     """
 
     tokens: list[Token]
@@ -130,8 +134,10 @@ class QueriesRefused(Struct):
 class SessionOver(Struct, kw_only=True):
     """The session is over; queries are not part of it and stay.
 
-    sent: commands whose outcome will never be known. unsent: commands that never left, or were refused with certainty.
-    refused: commands that a server refused for `detail`, which is why the session ended.
+    Attributes:
+        sent: commands whose outcome will never be known.
+        unsent: commands that never left, or were refused with certainty.
+        refused: commands that a server refused for `detail`, which is why the session ended.
     """
 
     why: str
@@ -205,8 +211,10 @@ class Batch(Struct, eq=False):
     A batch that may have been lost is sent again, byte for byte. While any copy may still arrive, its commands may take
     effect. If it was sent only once, and a server refused this copy, its commands can be withdrawn with certainty.
 
-    sent_at: for the first time. copies: how often it was sent. given_up: why, of one in whose place commands are sent
-    that do nothing.
+    Attributes:
+        sent_at: for the first time.
+        copies: how often it was sent.
+        given_up: why, of one in whose place commands are sent that do nothing.
     """
 
     first: int
@@ -402,8 +410,10 @@ class EventInbox:
     from the last batch delivered. A response names the last event before it. The client holds the response until it has
     delivered that event, and asks for events again if that takes longer than a heartbeat.
 
-    index: the last one delivered whole. shown: the last one of which anything was delivered. ask_at: when to send
-    `ask`.
+    Attributes:
+        index: the last one delivered whole.
+        shown: the last one of which anything was delivered.
+        ask_at: when to send `ask`.
     """
 
     def __init__(self) -> None:
@@ -524,7 +534,8 @@ class Queries:
     the server at hand, so a steady stream of them could stay ahead of every answer. So events send a query back only
     once: then it sees all events there were.
 
-    bytes_max: the most that leaves in a frame.
+    Args:
+        bytes_max: the most that leaves in a frame.
     """
 
     def __init__(self, backoff: Backoff, bytes_max: int = ENTRY_BYTES_MAX) -> None:
@@ -631,7 +642,9 @@ class Queries:
     def release(self, floor: int, events: EventInbox, now: float, held_from: float = inf) -> tuple[list[Resolved], int]:
         """Return what may be shown now, after the events that came before it, and the floor afterwards.
 
-        floor: the highest index of what was shown, events apart. held_from: the first command that may be renumbered.
+        Args:
+            floor: the highest index of what was shown, events apart.
+            held_from: the first command that may be renumbered.
         """
         released = []
         while self.groups and self.groups[0].answer is not None and self.groups[0].sequence < held_from:
@@ -755,7 +768,10 @@ _BATCH, _RESULTS, _QUERY, _ANSWER = map(int, (Tag.BATCH, Tag.RESULTS, Tag.QUERY,
 class LentSession(Struct):
     """The numbers of a session with which a thread makes one call after the other, as long as each is simply answered.
 
-    sequence, request: of the last command and the last query that were. event_index: of the last event delivered.
+    Attributes:
+        sequence: of the last command and the last query that were.
+        request: of the last command and the last query that were.
+        event_index: of the last event delivered.
     """
 
     id: int

@@ -20,9 +20,14 @@ holders, which must leave before the next is let in."""
 class KeepAlive:
     """The times of one session: when it needs a keep-alive, and until when it certainly lives, by the client's clock.
 
-    timeout: the session's. confirmed_at: when the newest frame of this client that is known to have reached the cluster
-    was sent. events_since: when the oldest event came that is not acknowledged; infinity for none. due: when the next
-    keep-alive is to be sent. lost_at: when the session must be counted as lost unless something is confirmed before.
+    Args:
+        timeout: the session's.
+
+    Attributes:
+        confirmed_at: when the newest frame of this client that is known to have reached the cluster was sent.
+        events_since: when the oldest event came that is not acknowledged; infinity for none.
+        due: when the next keep-alive is to be sent.
+        lost_at: when the session must be counted as lost unless something is confirmed before.
     """
 
     __slots__ = (

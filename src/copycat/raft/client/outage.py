@@ -22,8 +22,9 @@ from copycat.raft.client.session import ClientSession
 class OutageDetector:
     """Knows since when the cluster of one client has an outage. Times are seconds on the clock of the event loop.
 
+    Args: session: The session of the client.
+
     Args:
-        session: The session of the client.
         connector: Has its connection.
         away_since: Returns since when the client has had no leader; infinity while it has one.
     """

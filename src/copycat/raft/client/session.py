@@ -97,9 +97,13 @@ _BATCH = int(Tag.BATCH)  # looked up once, for every batch
 class ClientSession:
     """One client's session, and the next one after it is lost.
 
-    timeout_ms: what to ask the servers for. random: for jitter. nonces: gives so many bytes that no other client has;
-        servers take two with one nonce for one client, so it is not drawn from `random`, which may be seeded alike.
-    bytes_max: the most a batch holds. name: what to call the sessions, for people.
+    Args:
+        timeout_ms: what to ask the servers for.
+        random: for jitter.
+        nonces: gives so many bytes that no other client has; servers take two with one nonce for one client, so it is
+            not drawn from `random`, which may be seeded alike.
+        bytes_max: the most a batch holds.
+        name: what to call the sessions, for people.
     """
 
     __slots__ = (
@@ -627,7 +631,8 @@ class ClientSession:
     def end(self, why: str, *, refused_from: int = 0, reason: Reason | None = None) -> list[SessionReport]:
         """Give the session up. Commands are reported as `SessionOver` says; queries wait for the next session.
 
-        reason: for which a server refused the batch that begins with `refused_from`.
+        Args:
+            reason: for which a server refused the batch that begins with `refused_from`.
         """
         ended = SessionOver(why=why, sent=[], unsent=[], refused=[], reason=reason)
         outcomes: list[SessionReport] = []

@@ -51,8 +51,9 @@ async def read_stale(
 ) -> tuple[str, StaleAnswer]:
     """Ask the member at `address` for what it has itself, within `timeout` seconds; returns its id, and the answer.
 
-    queries: encoded operations. Raises: as `ask_status`; NoLeaderError if it has no state yet; NotYetSupportedError if
-    it runs an earlier release.
+    Args:
+        queries: encoded operations. Raises: as `ask_status`; NoLeaderError if it has no state yet; NotYetSupportedError
+            if it runs an earlier release.
     """
     try:
         status = await ask_status(transport, address, timeout, Details(queries=[*map(msgspec.Raw, queries)]))

@@ -13,23 +13,28 @@ class RaftConfig:
     """The timing of Raft. Times are in ms, sizes in bytes. Raises ConfigurationError when the times contradict each
     other.
 
-    election_timeout_ms: time without a leader until an election begins; the same for all members, and at least five
-        times the round trip between them. A follower campaigns after a random 1 to 2 times this; a leader that hears no
-        majority for this long steps down. If it is too small for the network or the disk, there are needless elections.
-    heartbeat_ms: time between messages of an idle leader. 0: a fifth of the election timeout, or less for a short
-        lease.
-    lease_ms: the promise asked of followers while clients read by lease: for so long they elect no other member, even
-        if the leader is dead. More than two heartbeats and less than the election timeout; 0: half of it, or more.
-    notice_ms: how long a leader that has just committed waits for blocks to send the commit index with, unless a client
-        elsewhere waits for it. 0: it does not wait; then each commit costs one more frame, and one more turn of every
-        follower.
-    inflight_bytes_max: what may be on the way to one member before its answers come back; less where a link is too slow
-    for it, because heartbeats use the same link.
-    append_bytes_max: the most one append carries; a larger block still goes alone.
-    install_bytes_max: the most one piece of a snapshot carries. Large enough for the disk, small enough to leave room
-        for heartbeats on a slow link.
-    transit_ms: how long blocks that were sent to a member may delay the next message, as far as blocks can be split.
-    freshness_ms: the greatest age of a follower's knowledge of the commit index when it answers a SERIALIZABLE read.
+    Attributes:
+        election_timeout_ms: time without a leader until an election begins; the same for all members, and at least five
+            times the round trip between them. A follower campaigns after a random 1 to 2 times this; a leader that
+            hears no majority for this long steps down. If it is too small for the network or the disk, there are
+            needless elections.
+        heartbeat_ms: time between messages of an idle leader. 0: a fifth of the election timeout, or less for a short
+            lease.
+        lease_ms: the promise asked of followers while clients read by lease: for so long they elect no other member,
+            even if the leader is dead. More than two heartbeats and less than the election timeout; 0: half of it, or
+            more.
+        notice_ms: how long a leader that has just committed waits for blocks to send the commit index with, unless a
+            client elsewhere waits for it. 0: it does not wait; then each commit costs one more frame, and one more turn
+            of every follower.
+        inflight_bytes_max: what may be on the way to one member before its answers come back; less where a link is too
+            slow for it, because heartbeats use the same link.
+        append_bytes_max: the most one append carries; a larger block still goes alone.
+        install_bytes_max: the most one piece of a snapshot carries. Large enough for the disk, small enough to leave
+            room for heartbeats on a slow link.
+        transit_ms: how long blocks that were sent to a member may delay the next message, as far as blocks can be
+            split.
+        freshness_ms: the greatest age of a follower's knowledge of the commit index when it answers a SERIALIZABLE
+            read.
     """
 
     election_timeout_ms: int = 500

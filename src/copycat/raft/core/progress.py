@@ -48,9 +48,11 @@ class Flow(Struct):
     raise it. An estimate that nothing has confirmed for a while is forgotten, because the link may have become slower,
     or quick again.
 
-    pace: bytes a millisecond. window: how many bytes may be under way. under_way: how many were sent, and no answer has
-    shown that they arrived; only appends that ask for one count. usual_ms: how long a small message and its answer
-    take.
+    Attributes:
+        pace: bytes a millisecond.
+        window: how many bytes may be under way.
+        under_way: how many were sent, and no answer has shown that they arrived; only appends that ask for one count.
+        usual_ms: how long a small message and its answer take.
     """
 
     pace: float = PACE_FIRST
@@ -92,7 +94,8 @@ class Flow(Struct):
     def answer(self, round: int, delay_ms: int, now: int, transit_ms: int) -> None:
         """`round` is answered, after so long: it has arrived, and with it all that was sent before.
 
-        transit_ms: how long what is under way may delay the next message.
+        Args:
+            transit_ms: how long what is under way may delay the next message.
         """
         self.answered_round = round
         while self._asked and self._asked[0][0] <= round:
@@ -105,8 +108,11 @@ class Flow(Struct):
                 )
 
     def _learn(self, carried: int, took_ms: int, delay_ms: int, transit_ms: int, now: int) -> None:
-        """Learn that so many bytes arrived in so long. delay_ms: from asking to the answer; 0 if another append was
-        answered."""
+        """Learn that so many bytes arrived in so long.
+
+        Args:
+            delay_ms: from asking to the answer; 0 if another append was answered.
+        """
         self._arrived_ms = now
         if delay_ms and (delay_ms < self.usual_ms or not self.usual_ms):
             self.usual_ms = delay_ms
@@ -244,7 +250,8 @@ def has_news(raft: Raft, progress: Progress, notice: bool) -> bool:
 def replicate(raft: Raft, role: Leader, member: str, *, confirm: bool, due: bool, is_fresh: bool) -> None:
     """Send one member what fits in flight, in appends of bounded size; or a heartbeat, if there is nothing.
 
-    is_fresh: whether this leader is in contact with a majority; else what it says is no news.
+    Args:
+        is_fresh: whether this leader is in contact with a majority; else what it says is no news.
     """
     progress = role.members[member]
     config = raft.config

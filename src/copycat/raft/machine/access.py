@@ -77,9 +77,12 @@ class UserRights(Struct, eq=False):
     nothing more to check. What is remembered here is not part of the state: it follows from the grants, and is dropped
     when they change.
 
-    grants: by path. targets: what operations may be on. note: called with the user's name, and the rights and the path
-    that were lacking. refuses: False where it is only noted what would be refused. allowed: kinds that `allow` has
-    allowed.
+    Attributes:
+        grants: by path.
+        targets: what operations may be on.
+        note: called with the user's name, and the rights and the path that were lacking.
+        refuses: False where it is only noted what would be refused.
+        allowed: kinds that `allow` has allowed.
     """
 
     name: str
@@ -176,7 +179,11 @@ REFUSALS_MAX: Final = 1000
 
 
 class LackedRight(NamedTuple):
-    """The user, the missing rights, and the path. attempt: the act of administration, in words; "" for calls."""
+    """The user, the missing rights, and the path.
+
+    Attributes:
+        attempt: the act of administration, in words; "" for calls.
+    """
 
     name: str
     rights: int
@@ -191,7 +198,8 @@ class Refusals(Derived):
 
     Of too many, the user with most of them loses the oldest. So no user hides what others tried.
 
-    noted: how many there were, also repeated ones.
+    Attributes:
+        noted: how many there were, also repeated ones.
     """
 
     def __init__(self) -> None:
@@ -258,7 +266,9 @@ class KnownRights(dict[str, UserRights], Derived):
 class AccessMachine(StateMachine, name="copycat.access"):
     """Users, permissions, and whose each session is.
 
-    now_ms: the wall clock of the log. has: whether a level of Copycat's own is in force.
+    Args:
+        now_ms: the wall clock of the log.
+        has: whether a level of Copycat's own is in force.
     """
 
     targets: Mapping[int, Target]  # the state machines that operations are for; set by the executor

@@ -23,8 +23,9 @@ class AnswerTooLargeError(Exception):
 class ResultBudget:
     """Counts the large results of the batch that is running. A batch of one operation needs no `begin` and `end`.
 
+    Attributes: measure: Returns the size of a result as it is encoded. The executor sets it.
+
     Attributes:
-        measure: Returns the size of a result as it is encoded. The executor sets it.
         small: Results of up to this length need not be added, because a whole batch of them is not too large.
         size_max: The next result is too large if it has more bytes.
     """

@@ -27,8 +27,12 @@ if TYPE_CHECKING:
 class Results(NamedTuple):
     """The results of a batch of commands, as they are kept and as they are sent.
 
-    first, count: its sequences. index: of the last command. event_index: the last one with an event for the session by
-    then. data: the results, encoded.
+    Attributes:
+        first: its sequences.
+        count: its sequences.
+        index: of the last command.
+        event_index: the last one with an event for the session by then.
+        data: the results, encoded.
     """
 
     session: int
@@ -45,8 +49,9 @@ _new_tuple = tuple.__new__  # makes Results in one step, where one is made for e
 class ServerSession:
     """One session. `sequence` is the highest executed, `ack` the highest whose result the client has.
 
-    level: of Copycat's own, what was in force and known to the client when it last registered.
-    name: what its client calls it, for people; "" for nothing.
+    Args:
+        level: of Copycat's own, what was in force and known to the client when it last registered.
+        name: what its client calls it, for people; "" for nothing.
     """
 
     __slots__ = (
@@ -247,9 +252,13 @@ class EventQueue:
     the others it notes which handles missed some. These get a GAP when half of the queue is free again, or before the
     next event that may not be missed. So nothing in the queue ever changes, and a GAP stands where events are missing.
 
-    in_parts: whether the client takes a batch in parts. has_gaps: whether it knows GAP. See `serve`.
-    count, size: of the events, as far as they count.
-    gaps: the events that will tell of what was missed, one for each handle. missed_index: the last with any; else 0.
+    Attributes:
+        in_parts: whether the client takes a batch in parts.
+        has_gaps: whether it knows GAP. See `serve`.
+        count: of the events, as far as they count.
+        size: of the events, as far as they count.
+        gaps: the events that will tell of what was missed, one for each handle.
+        missed_index: the last with any; else 0.
     """
 
     __slots__ = (

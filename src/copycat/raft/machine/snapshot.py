@@ -180,7 +180,9 @@ class Looks:
     """The state machines that a snapshot has yet to look at, each before it first changes.
 
     `hosts` are those of one moment, by target. Who changes one calls `ReplicaContext.changes` before.
-    large: the targets of those that are better looked at in `steps`; before `weigh`, of all.
+
+    Attributes:
+        large: the targets of those that are better looked at in `steps`; before `weigh`, of all.
     """
 
     def __init__(

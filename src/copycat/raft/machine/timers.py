@@ -67,8 +67,12 @@ class Timer:
 class _Calls:
     """The timers that call one method of one machine.
 
-    waiting: those that will fire, by sequence, in that order. dues: how many of them are due at each time.
-    timers: None when all were cancelled.
+    Args:
+        timers: None when all were cancelled.
+
+    Attributes:
+        waiting: those that will fire, by sequence, in that order.
+        dues: how many of them are due at each time.
     """
 
     __slots__ = ("dues", "repeats", "timers", "waiting")
@@ -92,7 +96,11 @@ SPARE: Final = 64
 
 
 class _Schedule:
-    """The timers of one machine. entry: by which `Timers` finds the first one; perhaps that of one before it."""
+    """The timers of one machine.
+
+    Attributes:
+        entry: by which `Timers` finds the first one; perhaps that of one before it.
+    """
 
     __slots__ = ("calls", "count", "entry", "heap")
 
@@ -138,7 +146,8 @@ class Timers:
     Each machine has a heap of its own. Cancelled timers stay in it until they are more than half of it. So cancelling
     is cheap, and memory stays bounded. All timers of a machine, or of one of its methods, are cancelled at once.
 
-    sequence: the newest timer's.
+    Attributes:
+        sequence: the newest timer's.
     """
 
     def __init__(self) -> None:

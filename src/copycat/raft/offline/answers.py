@@ -25,8 +25,9 @@ from copycat.raft.protocol.wire import decode_operations, decode_results, encode
 class ReplayedCommand:
     """One command: `index` in the log, its `call` in words, and what came of it.
 
-    digest: tells results apart, but not the texts of exceptions. is_understood: False when the class does not take such
-    a call, so that nothing was done.
+    Attributes:
+        digest: tells results apart, but not the texts of exceptions.
+        is_understood: False when the class does not take such a call, so that nothing was done.
     """
 
     index: int

@@ -56,7 +56,8 @@ from copycat.raft.server.machines import MakeMachines
 class RepairCandidate:
     """One directory: where its sound log ends, and whether that log is undamaged (`is_whole`).
 
-    diverged_at: the index at which its state was found not to be that of the others; 0 for none.
+    Attributes:
+        diverged_at: the index at which its state was found not to be that of the others; 0 for none.
     """
 
     found: Inspection

@@ -69,8 +69,10 @@ class Gap:
     all logs have in common, in one term; then one block of each smaller size, in a term that says how many there are
     in it. Elections begin with the terms above.
 
-    term: the highest before any election. is_unsure: the clock is behind the backup, so it is not known how much has
-    passed, and indices may come again that another restored cluster has used.
+    Attributes:
+        term: the highest before any election.
+        is_unsure: the clock is behind the backup, so it is not known how much has passed, and indices may come again
+            that another restored cluster has used.
     """
 
     records: bytes
@@ -83,7 +85,9 @@ class Gap:
 class Restored:
     """The state of a backup, as a new cluster begins with it. `backup` is the header of the file.
 
-    base: where the state stands. gap: the indices after it that are left out.
+    Attributes:
+        base: where the state stands.
+        gap: the indices after it that are left out.
     """
 
     backup: SnapshotHeader
@@ -104,10 +108,12 @@ def read_backup(
 ) -> Restored:
     """Verify all of a backup, and make its state that of a new cluster. Nothing is written.
 
-    now_ms: the wall clock's. without_permissions: they are off in the new cluster, whatever they were.
-
     Raises: CorruptionError, saying where it is damaged; what halts a member: a missing type, a state that cannot be
     restored; StorageError if it cannot be read.
+
+    Args:
+        now_ms: the wall clock's.
+        without_permissions: they are off in the new cluster, whatever they were.
     """
     try:
         file = open_snapshot(disk, path)

@@ -178,7 +178,11 @@ _CALL: Final = re.compile(r"(.*) \d+: .* with (\d+) arguments\(\)", re.DOTALL)
 
 
 def recorded_command(type_name: str, version: int, name: str, operation_id: int) -> Recorded:
-    """A command that state machines of this type have in this version. name: what the log knows it by."""
+    """A command that state machines of this type have in this version.
+
+    Args:
+        name: what the log knows it by.
+    """
     return f"{type_name} {version}: {name}()", operation_id
 
 

@@ -9,9 +9,13 @@ from typing import Any, TypedDict
 class Problem:
     """Something wrong with a member, or with its cluster as that member sees it.
 
-    name: a fixed word, such as "slow_disk". text: what is wrong, for people. todo: what to do about it. runbook: the
-    part of the docs that has more. since_ms: when it began, in milliseconds since 1970. seems_over: it is gone, and is
-    kept for a while in case it returns.
+    Attributes:
+        name: a fixed word, such as "slow_disk".
+        text: what is wrong, for people.
+        todo: what to do about it.
+        runbook: the part of the docs that has more.
+        since_ms: when it began, in milliseconds since 1970.
+        seems_over: it is gone, and is kept for a while in case it returns.
     """
 
     name: str
@@ -27,8 +31,11 @@ class Problem:
 class Health:
     """The health of a process, for supervisors and load balancers.
 
-    live: a restart would not help. This stays true while other members are missing. ready: this process can serve reads
-        and writes. why_not: the reason when `live` or `ready` is false. problems: what is wrong, the worst first.
+    Attributes:
+        live: a restart would not help. This stays true while other members are missing.
+        ready: this process can serve reads and writes.
+        why_not: the reason when `live` or `ready` is false.
+        problems: what is wrong, the worst first.
     """
 
     live: bool

@@ -63,8 +63,9 @@ def why_unfit(
     """Explain why `member`, which can go up to `levels`, cannot go on at those in force, and what to do; "" when it
     can.
 
-    types: the (name, version) of each type of state machine it runs; none for one that does not say. A type that it
-    lacks is left out here: it can have no resource of it, and is stopped when it meets one.
+    Args:
+        types: the (name, version) of each type of state machine it runs; none for one that does not say. A type that it
+            lacks is left out here: it can have no resource of it, and is stopped when it meets one.
     """
     known = {**dict(sorted(types)), **levels}
     for name, level in sorted(in_force.items()):

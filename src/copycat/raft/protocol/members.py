@@ -127,30 +127,31 @@ PROTOCOL_VERSIONS = (1, 1)  # lowest and highest this code speaks
 class Hello(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The hello with which each side introduces itself when a connection opens (protocol §2.5).
 
-    role: "member" or "client". Clients leave the member's fields empty.
-    cluster_id: empty until the cluster has formed.
-    incarnations: of the cluster's members; until it has formed, of those that the sender hears, and its own.
-    would_form: until then, the id of the cluster that the sender is ready to form; empty while it knows none.
-    members: the ids this member was started with, sorted; compared while forming.
-    learners: those of `members` that have no vote. Releases before 0.10 do not tell.
-    removed: the receiver, if it has left the cluster. Earlier releases name all that have left.
-    list_index: that of the log's entry with the list of members that the sender goes by; -1 for none, or not told.
-    versions: lowest and highest protocol version spoken.
-    types: the (name, version) of every state machine type this member can run, and their commands: see
-        `entries.Recorded`.
-    begins_with: the digest of the state a restored member begins with; compared while forming.
-    lives: the latest start of each member that the sender knows of, its own among them.
-    earlier_starts: starts before those in `lives`, by member; see `Identity.earlier_starts`. Releases up to 0.9
-        neither send nor read them.
-    vouched: what each member has acknowledged to the sender, or, as its leader, said to have on disk.
-    places: the address of each member as the sender knows it, and its own as it is now.
-    credentials: opaque; for a later authenticator.
-    levels: the highest that this member can go to, by name, see `levels.Level`; 1 for those that are missing.
-    level_max: while it is not 0, this member wants no level to be raised beyond it.
-    parts: whether the sender takes large frames in parts, see `io.transport.frame`.
-    reads_held: whether it reads appends that say how much the leader has on its own disk.
-    log_end: the term and index of the last entry of a sender that could be elected; zeros for not told.
-    wall_ms: what the sender's clock shows, in milliseconds since 1970; 0 for not told.
+    Attributes:
+        role: "member" or "client". Clients leave the member's fields empty.
+        cluster_id: empty until the cluster has formed.
+        incarnations: of the cluster's members; until it has formed, of those that the sender hears, and its own.
+        would_form: until then, the id of the cluster that the sender is ready to form; empty while it knows none.
+        members: the ids this member was started with, sorted; compared while forming.
+        learners: those of `members` that have no vote. Releases before 0.10 do not tell.
+        removed: the receiver, if it has left the cluster. Earlier releases name all that have left.
+        list_index: that of the log's entry with the list of members that the sender goes by; -1 for none, or not told.
+        versions: lowest and highest protocol version spoken.
+        types: the (name, version) of every state machine type this member can run, and their commands: see
+            `entries.Recorded`.
+        begins_with: the digest of the state a restored member begins with; compared while forming.
+        lives: the latest start of each member that the sender knows of, its own among them.
+        earlier_starts: starts before those in `lives`, by member; see `Identity.earlier_starts`. Releases up to 0.9
+            neither send nor read them.
+        vouched: what each member has acknowledged to the sender, or, as its leader, said to have on disk.
+        places: the address of each member as the sender knows it, and its own as it is now.
+        credentials: opaque; for a later authenticator.
+        levels: the highest that this member can go to, by name, see `levels.Level`; 1 for those that are missing.
+        level_max: while it is not 0, this member wants no level to be raised beyond it.
+        parts: whether the sender takes large frames in parts, see `io.transport.frame`.
+        reads_held: whether it reads appends that say how much the leader has on its own disk.
+        log_end: the term and index of the last entry of a sender that could be elected; zeros for not told.
+        wall_ms: what the sender's clock shows, in milliseconds since 1970; 0 for not told.
     """
 
     role: str
@@ -223,9 +224,11 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     also lists the ids of the latest members that have left. These do not return, because a member may still count what
     they once acknowledged.
 
-    removed: the ids that have left last, in that order. A list of more than REMOVED_MAX, as earlier releases make them,
-    is shortened by the next removal.
-    incarnations: of every member, by id. former: the latest addresses that a member has left, by id, newest last.
+    Attributes:
+        removed: the ids that have left last, in that order. A list of more than REMOVED_MAX, as earlier releases make
+            them, is shortened by the next removal.
+        incarnations: of every member, by id.
+        former: the latest addresses that a member has left, by id, newest last.
     """
 
     cluster_id: bytes
@@ -366,7 +369,8 @@ class Change(enum.StrEnum):
 class ChangeRequest(msgspec.Struct, frozen=True):
     """`member` is an id; to add one, its text form, and `incarnation` that of its directory.
 
-    levels: as in the hello of the one to be added; unset, and not sent, where there is nothing to say.
+    Attributes:
+        levels: as in the hello of the one to be added; unset, and not sent, where there is nothing to say.
     """
 
     change: Change

@@ -27,11 +27,13 @@ R = TypeVar("R")
 class ConsistencyLevel(enum.IntEnum):
     """The minimum freshness of the answer to a query.
 
-    LINEARIZABLE: sees every write acknowledged before the query was called. Costs a round to a majority.
-    LINEARIZABLE_LEASE: sees these writes, too, unless a clock drifts by a fifth during a lease. The leader answers
-        alone.
-    SERIALIZABLE: sees the client's own writes, and never older data than before. Any server with recent data answers.
-        If the leader is cut off from its majority, the data may be as old as the election timeout plus two heartbeats.
+    Attributes:
+        LINEARIZABLE: sees every write acknowledged before the query was called. Costs a round to a majority.
+        LINEARIZABLE_LEASE: sees these writes, too, unless a clock drifts by a fifth during a lease. The leader answers
+            alone.
+        SERIALIZABLE: sees the client's own writes, and never older data than before. Any server with recent data
+            answers. If the leader is cut off from its majority, the data may be as old as the election timeout plus two
+            heartbeats.
     """
 
     SERIALIZABLE = 1
@@ -87,8 +89,9 @@ name of a refusal, for earlier clients would believe that nothing was done."""
 class OperationFailure:
     """A result that is an exception: its class name and its message. The message stays outside state hashes.
 
-    outcome: NOT_APPLIED of an operation that was refused before it began, APPLIED of one that was under way; UNKNOWN
-        where a release answers, or a level is in force, that does not say.
+    Args:
+        outcome: NOT_APPLIED of an operation that was refused before it began, APPLIED of one that was under way;
+            UNKNOWN where a release answers, or a level is in force, that does not say.
     """
 
     __slots__ = ("kind", "message", "outcome")
@@ -190,7 +193,8 @@ class ResultDecoder:
 def raised_again(known: CopycatError, errors: Iterable[ErrorClasses]) -> Exception:
     """Make the error that the state machine raised; `known` if callers do not get it as itself.
 
-    errors: of each machine that may have raised it. Where two have different classes of that name, none is right.
+    Args:
+        errors: of each machine that may have raised it. Where two have different classes of that name, none is right.
     """
     if not isinstance(known, ApplicationError):
         return known
@@ -319,12 +323,15 @@ class Method:
     number comes from its name, not from its place, and all arguments are logged in order, also those that the caller
     left out.
 
-    kind: Command or Query. id: its number in the log, or the name that this comes from; None: its own name.
-    since, until: the first version of the state machine that has it, and the first that does not any more.
-    needs: the rights that a user must have at the resource's path.
-    precheck: a function of the class with the same parameters, see `Executor.register`, `check`.
-    frees: whether it does nothing but remove, see there.
-    options: what else there is to say in the body of the operation's class.
+    Args:
+        kind: Command or Query.
+        id: its number in the log, or the name that this comes from; None: its own name.
+        since: the first version of the state machine that has it, and the first that does not any more.
+        until: the first version of the state machine that has it, and the first that does not any more.
+        needs: the rights that a user must have at the resource's path.
+        precheck: a function of the class with the same parameters, see `Executor.register`, `check`.
+        frees: whether it does nothing but remove, see there.
+        options: what else there is to say in the body of the operation's class.
     """
 
     def __init__(
@@ -472,7 +479,11 @@ class Method:
             raise DecodeError(f"{self}: {name} is not as annotated: {error.__cause__ or error}") from error
 
     def encode_result(self, codec: ValueCodec, result: Any, *, by_type: bool) -> Any:
-        """Encode what it returned, as it travels. by_type: whether all members take Enums that the annotation names."""
+        """Encode what it returned, as it travels.
+
+        Args:
+            by_type: whether all members take Enums that the annotation names.
+        """
         try:
             return codec._encode_result(result)
         except SerializationError:
@@ -641,7 +652,11 @@ def check_methods(methods: Sequence[Method], latest_version: int) -> None:
 class TypedOperations:
     """Encodes the fields of operations, and decodes results as the types that their classes name.
 
-    What decodes them is prepared once per class. where: names the target in errors. errors: see `ErrorClasses`.
+    What decodes them is prepared once per class.
+
+    Args:
+        where: names the target in errors.
+        errors: see `ErrorClasses`.
     """
 
     def __init__(self, codec: ValueCodec, where: str, errors: ErrorClasses | None = None) -> None:

@@ -17,9 +17,14 @@ from copycat.raft.protocol.levels import Level
 class Right(enum.IntFlag):
     """The rights of a user at a path.
 
-    READ: queries, and listening. WRITE: commands. CREATE: make resources, and delete them. LOCK: claim locks and
-    leaderships. ADMINISTER: users and rights, members, backups, the whole status; BACKUP: backups, which have all data;
-    METRICS: what members count, and nothing else; these three for the whole cluster only.
+    Attributes:
+        READ: queries, and listening.
+        WRITE: commands.
+        CREATE: make resources, and delete them.
+        LOCK: claim locks and leaderships.
+        ADMINISTER: users and rights, members, backups, the whole status
+        BACKUP: backups, which have all data
+        METRICS: what members count, and nothing else; these three for the whole cluster only.
     """
 
     READ = 1
@@ -130,8 +135,10 @@ def one_line(text: str) -> str:
 class Quota(NamedTuple):
     """The most that a user, or what is stored at a path, may take; 0: any number.
 
-    Entries and bytes are limited for a path, sessions for a user, and commands for either. commands: in a second, on
-    average. The order of the fields is that in the log.
+    Entries and bytes are limited for a path, sessions for a user, and commands for either.
+
+    Attributes:
+        commands: in a second, on average. The order of the fields is that in the log.
     """
 
     entries: int = 0

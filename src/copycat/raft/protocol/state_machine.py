@@ -50,11 +50,12 @@ class Session(Protocol):
 class Commit:
     """One operation as it is applied.
 
-    index: its place in the log; for a query, the last index applied.
-    time: what the leader's wall clock showed when it was appended, in milliseconds since 1970, never decreasing; only
-        for display. Spans are measured in log time, with `Executor.time`.
-    session: whose operation it is.
-    instance: the handle within the session it came through; two handles are two participants.
+    Args:
+        index: its place in the log; for a query, the last index applied.
+        time: what the leader's wall clock showed when it was appended, in milliseconds since 1970, never decreasing;
+            only for display. Spans are measured in log time, with `Executor.time`.
+        session: whose operation it is.
+        instance: the handle within the session it came through; two handles are two participants.
     """
 
     __slots__ = ("index", "instance", "session", "time")
@@ -131,16 +132,19 @@ class Executor(Protocol):
     ) -> None:
         """Call `callback(commit, operation)` for every operation of this class.
 
-        check: for a command that is to be done together with commands to other resources, all or none. Called as
-            `callback` before any of them is done, it raises what speaks against this one, and changes nothing. One of
-            them may lack a check.
-        since, until: the first version of the state machine that does so, and the first that does not any more. In the
-        others the machine has no such operation, unless another is registered for them.
-        needs: the rights that a user must have at the resource's path; None: WRITE for a command, READ for a query.
-        frees: whether this command does nothing but remove, or lets others do so. Then members that are short of memory
-            take it still, and no others.
-
         Raises ConfigurationError when its id is taken or it has none, or for versions that the machine does not have.
+
+        Args:
+            check: for a command that is to be done together with commands to other resources, all or none. Called as
+                `callback` before any of them is done, it raises what speaks against this one, and changes nothing. One
+                of them may lack a check.
+            since: the first version of the state machine that does so, and the first that does not any more. In the
+                others the machine has no such operation, unless another is registered for them.
+            until: the first version of the state machine that does so, and the first that does not any more. In the
+                others the machine has no such operation, unless another is registered for them.
+            needs: the rights that a user must have at the resource's path; None: WRITE for a command, READ for a query.
+            frees: whether this command does nothing but remove, or lets others do so. Then members that are short of
+                memory take it still, and no others.
         """
 
     def register_command(
@@ -160,13 +164,17 @@ class Executor(Protocol):
         The arguments and the result are what MessagePack carries: None, bool, int of 64 bits, float, str, bytes, and
         lists and dicts of these.
 
-        check: as for `register`, called with `commit` and the arguments. It may also return what speaks against the
-            command, as a result is returned; None agrees.
-        many: for an operation that is called very often: does what `callback` would for several that came together,
-        see `Many`. None: each is called by itself.
-        since, until, needs, frees: as for `register`; `frees` may also be a function of the arguments that says so.
-
         Raises ConfigurationError when the id is taken, or for versions that the machine does not have.
+
+        Args:
+            check: as for `register`, called with `commit` and the arguments. It may also return what speaks against the
+                command, as a result is returned; None agrees.
+            many: for an operation that is called very often: does what `callback` would for several that came together,
+                see `Many`. None: each is called by itself.
+            since: as for `register`; `frees` may also be a function of the arguments that says so.
+            until: as for `register`; `frees` may also be a function of the arguments that says so.
+            needs: as for `register`; `frees` may also be a function of the arguments that says so.
+            frees: as for `register`; `frees` may also be a function of the arguments that says so.
         """
 
     def register_query(
@@ -229,8 +237,10 @@ class Executor(Protocol):
         arguments are what MessagePack carries. A session that has ended is passed over. Legal only while a command or a
         session's start or end is applied, or a timer fires; never in a query.
 
-        may_miss: whether a client that does not keep up may miss it. The handle hears the event GAP then, before what
-            comes later, and a `Subscription` calls `on_gap`. Too much of what must not be missed ends the session.
+        Args:
+            may_miss: whether a client that does not keep up may miss it. The handle hears the event GAP then, before
+                what comes later, and a `Subscription` calls `on_gap`. Too much of what must not be missed ends the
+                session.
         """
 
     def publish_to(

@@ -21,12 +21,13 @@ class Details(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     They stand behind the request for the status, where earlier releases ignore them.
 
-    history: how much was written in the last hour -> rows of `raft.server.status.Sample`.
-    sessions: to which member each of these is connected, and how long ago it was heard last -> rows of session, member,
-        ms. Only the leader knows.
-    quotas: how much is used of each -> rows as those of `Quotas.usage`. Likewise.
-    queries: operations as in a batch, to be answered by this member alone -> `StaleAnswer`. None: nothing is read; of
-        an empty list only how old the state is.
+    Attributes:
+        history: how much was written in the last hour -> rows of `raft.server.status.Sample`.
+        sessions: to which member each of these is connected, and how long ago it was heard last -> rows of session,
+            member, ms. Only the leader knows.
+        quotas: how much is used of each -> rows as those of `Quotas.usage`. Likewise.
+        queries: operations as in a batch, to be answered by this member alone -> `StaleAnswer`. None: nothing is read;
+            of an empty list only how old the state is.
     """
 
     history: bool = False
@@ -38,10 +39,12 @@ class Details(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 class StaleAnswer(msgspec.Struct, frozen=True, kw_only=True):
     """The answer of one member to queries, from what it has applied: committed, and perhaps old.
 
-    index: of the log, up to which the state goes. written_ms: when the last of that was written, in ms since 1970; 0
-    for an empty state. age_ms: for so long the state may lack what was committed since; None if it has not been up to
-    date since the member started, and is that of its newest snapshot. results: as those of a batch; None if they are
-    too large together.
+    Attributes:
+        index: of the log, up to which the state goes.
+        written_ms: when the last of that was written, in ms since 1970; 0 for an empty state.
+        age_ms: for so long the state may lack what was committed since; None if it has not been up to date since the
+            member started, and is that of its newest snapshot.
+        results: as those of a batch; None if they are too large together.
     """
 
     index: int
@@ -86,7 +89,8 @@ class Finding(enum.IntEnum):
 class StateReport(msgspec.Struct, frozen=True, array_like=True):
     """One member's state when everything up to `index` was applied. `format`: what was hashed, and how.
 
-    attributes: those of state machines whose state is annotated attributes; none from members up to 0.4.
+    Attributes:
+        attributes: those of state machines whose state is annotated attributes; none from members up to 0.4.
     """
 
     index: int
@@ -98,9 +102,10 @@ class StateReport(msgspec.Struct, frozen=True, array_like=True):
 class StateVerdict(msgspec.Struct, frozen=True, array_like=True):
     """The leader's finding about all members, as one of them gets it.
 
-    hashes: those of the majority where the receiver's differ; NOT_HASHED for what the majority does not have.
-    detail: for people: who the majority is; without one, who has what.
-    attributes: by section, the names of those that differ, as far as they are known.
+    Attributes:
+        hashes: those of the majority where the receiver's differ; NOT_HASHED for what the majority does not have.
+        detail: for people: who the majority is; without one, who has what.
+        attributes: by section, the names of those that differ, as far as they are known.
     """
 
     index: int

@@ -317,7 +317,8 @@ def _is_deeper(values: list[Any], levels: int) -> bool:
 def encode_results(results: list[Any], is_marked: bool = False) -> bytes:
     """The results of a batch, one encode call for all; one that cannot be encoded becomes a Failure in its place.
 
-    is_marked: whether Failures tell their outcome. In what is kept they do from Level.REFUSALS_MARKED on.
+    Args:
+        is_marked: whether Failures tell their outcome. In what is kept they do from Level.REFUSALS_MARKED on.
     """
     encode = _encode_marked_results if is_marked else _encode_results
     try:

@@ -44,7 +44,9 @@ def why_not_meant(
 ) -> str:
     """Return what is wrong with this act, and what to write instead; "" for nothing.
 
-    paths: of all resources. callers: who is connected now.
+    Args:
+        paths: of all resources.
+        callers: who is connected now.
     """
     match act, [*arguments]:
         case Act.GRANT, [str(), str(path), _]:
@@ -103,8 +105,12 @@ BY_REQUEST = frozenset(Act) - {Act.MEMBERS, Act.BACKUP}
 class Administration:
     """The acts that one leader has proposed, and the clients that wait for them. `state`: of this server.
 
-    callers: finds who is connected to this server. confirm: see there. deeds: what others will wonder about, in words;
-    who tells them empties it.
+    Args:
+        callers: finds who is connected to this server.
+        confirm: see there.
+
+    Attributes:
+        deeds: what others will wonder about, in words; who tells them empties it.
     """
 
     def __init__(self, state: HasState, callers: Callable[[], Iterable[Caller]], confirm: Confirm) -> None:
@@ -164,12 +170,13 @@ class Administration:
     def _refusal_to_replace(self, meant: Caller, *, administers: bool) -> AccessOutcome | None:
         """Refuse a revocation that could replace another one, as it would below Level.REVOCATIONS_KEPT.
 
-        Args:
-            meant: The certificate to revoke.
-            administers: Whether the caller may administer, by the acts that are applied.
+        Args: meant: The certificate to revoke.
 
         Returns:
             The refusal, or None if the revocation may go into the log.
+
+        Args:
+            administers: Whether the caller may administer, by the acts that are applied.
         """
         retry = AccessOutcome(error="another act of administration is in flight")
         if not administers:

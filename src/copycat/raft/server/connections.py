@@ -64,10 +64,13 @@ class Peers:
     """The outgoing links of one member.
 
     greet(link) and post(event) are called on the loop; `greet` may raise HandshakeError. `post` takes what the core
-    should know of a link: that it stands, that it does not, and, a few times a second, that a large frame is arriving.
-    dial_timeout: how long to wait for an answer, in seconds, to a dial or on a link.
-    heartbeat: the longest pause, in seconds, between dials of a member that is down and may come back as an older copy
-        that does not dial this one. It is then greeted before it votes (protocol §2.8).
+    should know of a link: that it stands, that it does not, and, a few times a second, that a large frame is
+    arriving.
+
+    Args:
+        dial_timeout: how long to wait for an answer, in seconds, to a dial or on a link.
+        heartbeat: the longest pause, in seconds, between dials of a member that is down and may come back as an older
+            copy that does not dial this one. It is then greeted before it votes (protocol §2.8).
     """
 
     def __init__(
@@ -334,10 +337,11 @@ class LinkCheck(Struct, kw_only=True):
     Silence is counted in looks, not in time: a loop that stood still has looked once, and reads what waited in its
     sockets before it looks again. Nothing is done for each frame, and no clock is read.
 
-    looks: after so many without a frame, the member is dialled again. The closed link may have carried a frame that
-    takes longer, so each time twice as many are allowed.
-
     Source: protocol §3.9.
+
+    Attributes:
+        looks: after so many without a frame, the member is dialled again. The closed link may have carried a frame that
+            takes longer, so each time twice as many are allowed.
     """
 
     looks: int
@@ -553,12 +557,15 @@ UNREAD_BYTES_MAX = 16 << 20
 @dataclass(slots=True, eq=False)
 class ClientConnection:
     """A connection of clients to this very server. `route` is its number for the leader, never reused in a process;
-    `caller` says whose it is; takes_parts: whether they take large frames in parts.
+    `caller` says whose it is;
 
     When there is no room for all answers, those of each client wait in a line of their own, and small ones go first. If
     very much waits, those with more than their share get a word in the place of an answer, which makes them ask for it
     again, later than for those before it. So nothing waits here without bound, and nothing is lost. Should even such
     words pile up, a notice makes all clients ask again once they have read.
+
+    Attributes:
+        takes_parts: whether they take large frames in parts.
     """
 
     route: int

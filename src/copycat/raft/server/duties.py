@@ -127,7 +127,11 @@ itself, the session's keep-alives may have yet to be read, and to be gathered.""
 
 
 class Duties:
-    """Those of one member, while it leads. due_ms: when they are to be done next."""
+    """Those of one member, while it leads.
+
+    Attributes:
+        due_ms: when they are to be done next.
+    """
 
     def __init__(self, driver: Driver, requests: ClientRequests, identity: Identity, rising: LevelRaises) -> None:
         self.due_ms = 0

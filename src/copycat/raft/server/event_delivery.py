@@ -44,8 +44,13 @@ class Cursor(Struct):
     """The place up to which `client` was sent events: the batches up to index `sent`, and `count` events of the next
     one.
 
-    awaited, begun: where the stretch before this one ended, which is to be acknowledged before another begins; and this
-    one began. stretch_count, stretch_bytes: what was sent of this one.
+    Attributes:
+        awaited: where the stretch before this one ended, which is to be acknowledged before another begins; and this
+            one began.
+        begun: where the stretch before this one ended, which is to be acknowledged before another begins; and this one
+            began.
+        stretch_count: what was sent of this one.
+        stretch_bytes: what was sent of this one.
     """
 
     client: ClientConnection

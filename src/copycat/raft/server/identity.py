@@ -105,21 +105,30 @@ class MemberAddresses:
 class Identity(Struct, kw_only=True):
     """The facts that this member knows of itself, of the others, and of their cluster.
 
-    cluster_id: empty until the cluster has formed. incarnations: those of all members, from then on. begins_with: the
-    digest of the state that this member was restored with, b"" for none: all must begin with the same. heard: until the
-    cluster has formed, the latest hello on each connection that is open. configured: the members that this start was
-    given. members: each with the address to dial. addresses: how that is known. passive: the ids of members without a
-    vote. removed: the latest ids whose removal is committed. starts: the latest of each member, this one included.
-    raft: the core, once the cluster has formed. in_force: the levels that the log is at, by name. types: the state
-    machine types that this member can run, and their commands; `announced`: those of the others. levels: how far this
-    member can go, by name. level_max: how far it wants to, 0 for as far as it can.
+    Attributes:
+        cluster_id: empty until the cluster has formed.
+        incarnations: those of all members, from then on.
+        begins_with: the digest of the state that this member was restored with, b"" for none: all must begin with the
+            same.
+        heard: until the cluster has formed, the latest hello on each connection that is open.
+        configured: the members that this start was given.
+        members: each with the address to dial.
+        addresses: how that is known.
+        passive: the ids of members without a vote.
+        removed: the latest ids whose removal is committed.
+        starts: the latest of each member, this one included.
+        raft: the core, once the cluster has formed.
+        in_force: the levels that the log is at, by name.
+        types: the state machine types that this member can run, and their commands; `announced`: those of the others.
+        levels: how far this member can go, by name.
+        level_max: how far it wants to, 0 for as far as it can.
         announced_levels: how far the others want to.
         steady_since_ms: since when, by `Clock.boottime_ms`, this member could go to these whenever it was started, if
-        it is alone; otherwise when it was started.
-    earlier_starts: starts before those in `starts`, oldest first. Under this member's id, they are the history of its
-        directory since all other members last knew its current start. Under another id, they are the starts that this
-        member knew before, and that the other member has not yet compared with its history.
-    start_known_by: the members that know this member's current start, and no start that conflicts with its history.
+            it is alone; otherwise when it was started.
+        earlier_starts: starts before those in `starts`, oldest first. Under this member's id, they are the history of
+            its directory since all other members last knew its current start. Under another id, they are the starts
+            that this member knew before, and that the other member has not yet compared with its history.
+        start_known_by: the members that know this member's current start, and no start that conflicts with its history.
     """
 
     member: Member
@@ -354,7 +363,8 @@ class Identity(Struct, kw_only=True):
         """Return what the log is to say every member has, see `to_record`; None while some member has not announced its
         own.
 
-        recorded: what it says now.
+        Args:
+            recorded: what it says now.
         """
         others = [member_id for member_id in self.ids if member_id != self.member.id]
         if any(member_id not in self.announced for member_id in others):

@@ -87,8 +87,9 @@ class Judge:
         """Make sure that a certificate is not revoked, and not that of a member that was removed. Raises
         AuthenticationError.
 
-        role: "member" for who calls as one, and learns of its removal from our hello; as a client it would have all
-        rights.
+        Args:
+            role: "member" for who calls as one, and learns of its removal from our hello; as a client it would have all
+                rights.
         """
         driver = self._server.driver
         caller = caller_of(principal)

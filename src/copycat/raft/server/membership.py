@@ -48,8 +48,11 @@ PARTING_SECONDS = 1.0  # how long a link to a removed member is kept, on which i
 class OwnMembership:
     """This member's place in its cluster: it joins, gets a vote, leaves, and follows the list of members in the log.
 
-    form: starts the driver of a cluster that is known now. changed: set whenever who leads may have changed. fail: ends
-    the member. hang_up_on_removed: breaks off calls.
+    Args:
+        form: starts the driver of a cluster that is known now.
+        changed: set whenever who leads may have changed.
+        fail: ends the member.
+        hang_up_on_removed: breaks off calls.
     """
 
     def __init__(
@@ -319,7 +322,9 @@ class MembershipChanges:
     whether it succeeded asks again. A leader that steps down answers nothing: the outcome is open, and the next one
     knows it. `post` takes the core's events.
 
-    why_not_to_add: why a member cannot be added, because of what it runs; "" when it can. confirm: see there.
+    Args:
+        why_not_to_add: why a member cannot be added, because of what it runs; "" when it can.
+        confirm: see there.
     """
 
     def __init__(

@@ -82,9 +82,13 @@ class ProcessMemory:
 class MemoryWatch:
     """The watch over the memory that one member takes, as of the last look.
 
-    limit_bytes: 0 for none, and then it does not look. used_bytes: None before the first look. problem: why a leader
-    takes only what frees memory, for people; None while there is room. growth: how much more it takes than some minutes
-    ago, for people; "" if it does not.
+    Args:
+        limit_bytes: 0 for none, and then it does not look.
+
+    Attributes:
+        used_bytes: None before the first look.
+        problem: why a leader takes only what frees memory, for people; None while there is room.
+        growth: how much more it takes than some minutes ago, for people; "" if it does not.
     """
 
     def __init__(self, limit_bytes: int, member: str, memory: Memory) -> None:
@@ -107,7 +111,11 @@ class MemoryWatch:
             self.look(self._now)
 
     def look(self, now: float = 0.0) -> None:
-        """Ask the system. To be called a few times a second. now: by a clock that only goes forward."""
+        """Ask the system. To be called a few times a second.
+
+        Args:
+            now: by a clock that only goes forward.
+        """
         self._coming = 0
         if not self.limit_bytes:
             return

@@ -28,12 +28,14 @@ class ServerLimits:
     """The limits of a server. Sizes are in bytes, times in ms. Raises ConfigurationError for a limit that is not
     positive.
 
-    max_block_bytes: a turn's commands are cut into blocks of about this size; a larger batch makes a block alone.
-    max_batch_bytes: the most one client sends as a batch: its largest command, or many small ones.
-    max_pending_bytes: commands that wait for the disk; beyond, it refuses them, and clients come back later.
-    max_held_bytes: frames that came before this leader was ready, or before it knew that it leads.
-    max_waiting_queries: queries that wait for a state to be reached.
-    session_timeout_ms_min, session_timeout_ms_max: the range of clients' session timeouts.
+    Attributes:
+        max_block_bytes: a turn's commands are cut into blocks of about this size; a larger batch makes a block alone.
+        max_batch_bytes: the most one client sends as a batch: its largest command, or many small ones.
+        max_pending_bytes: commands that wait for the disk; beyond, it refuses them, and clients come back later.
+        max_held_bytes: frames that came before this leader was ready, or before it knew that it leads.
+        max_waiting_queries: queries that wait for a state to be reached.
+        session_timeout_ms_min: the range of clients' session timeouts.
+        session_timeout_ms_max: the range of clients' session timeouts.
     """
 
     max_block_bytes: int = 256 << 10
@@ -60,32 +62,35 @@ class ServerLimits:
 class MemberOptions(Options):
     """Options of a member.
 
-    member: this member's id, one of those in `members`. It may be the Member itself.
-    members: every member, this one included, such as a=h1:5001,b=h2:5001. It may be a list of strings or Members (see
-        `parse_members`).
-    storage: where data is kept; None keeps it in memory, where it dies with the process. With StorageLevel.MEMORY the
-        member is a new one at each start.
-    listen: where to listen, if not at this member's address in `members`. None: there if that is an IP address or
-        localhost, else at all addresses.
-    tls: use TLS, with the PEM file that `copycat certificates` made for this member, or a directory with tls.crt,
-        tls.key and ca.crt. It may be an ssl.SSLContext. None: no TLS, and then only this host is listened to.
-    tls_optional: with `tls`: also accept connections without TLS, while a cluster moves to it.
-    transport: instead of TCP, and of `tls`.
-    config: times of consensus. limits: what is taken from clients.
-    join: with a new directory: join the cluster of the other `members`. One or some of them are enough; without it,
-        they form a new cluster. vote: ask for a vote, as soon as it has caught up; False: it stays without one.
-    check_interval: seconds between two comparisons of all members' states, while this member is the leader; 0: this
-        member never compares. One whose state differs halts. With 0 it also starts with a state that was found to
-        differ.
-    level_max: the highest level of the cluster while this member belongs to it, so that you can go back to an earlier
-        release; without it, levels rise ten minutes after all members were upgraded. What is in force already stays
-        (protocol §7.3).
-    level_after: seconds for which all members must have run without a change before this one, as the leader, raises
-        levels; until then you can go back to the release before. 0: at once.
-    memory_limit: memory that this process may use, such as 512MiB, with a bare number in MiB for the flag and in bytes
-        for Python; above, a leader accepts only commands that remove data; 0: no limit. What your program takes itself
-        counts.
-    random: the only source of randomness; None for the operating system's.
+    Attributes:
+        member: this member's id, one of those in `members`. It may be the Member itself.
+        members: every member, this one included, such as a=h1:5001,b=h2:5001. It may be a list of strings or Members
+            (see `parse_members`).
+        storage: where data is kept; None keeps it in memory, where it dies with the process. With StorageLevel.MEMORY
+            the member is a new one at each start.
+        listen: where to listen, if not at this member's address in `members`. None: there if that is an IP address or
+            localhost, else at all addresses.
+        tls: use TLS, with the PEM file that `copycat certificates` made for this member, or a directory with tls.crt,
+            tls.key and ca.crt. It may be an ssl.SSLContext. None: no TLS, and then only this host is listened to.
+        tls_optional: with `tls`: also accept connections without TLS, while a cluster moves to it.
+        transport: instead of TCP, and of `tls`.
+        config: times of consensus.
+        limits: what is taken from clients.
+        join: with a new directory: join the cluster of the other `members`. One or some of them are enough; without it,
+            they form a new cluster.
+        vote: ask for a vote, as soon as it has caught up; False: it stays without one.
+        check_interval: seconds between two comparisons of all members' states, while this member is the leader; 0: this
+            member never compares. One whose state differs halts. With 0 it also starts with a state that was found to
+            differ.
+        level_max: the highest level of the cluster while this member belongs to it, so that you can go back to an
+            earlier release; without it, levels rise ten minutes after all members were upgraded. What is in force
+            already stays (protocol §7.3).
+        level_after: seconds for which all members must have run without a change before this one, as the leader, raises
+            levels; until then you can go back to the release before. 0: at once.
+        memory_limit: memory that this process may use, such as 512MiB, with a bare number in MiB for the flag and in
+            bytes for Python; above, a leader accepts only commands that remove data; 0: no limit. What your program
+            takes itself counts.
+        random: the only source of randomness; None for the operating system's.
     """
 
     member: str | Member

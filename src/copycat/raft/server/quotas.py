@@ -50,8 +50,12 @@ REMOVING_WORKS: Final = "removing still works"
 class Account:
     """Commands a second of one team, and how many there were in the last whole one.
 
-    most: how much it holds, and how much may be owed. is_saving: whether it fills beyond that, because commands that
-    arrived at an allowed rate are deferred and will be paid together.
+    Args:
+        most: how much it holds, and how much may be owed.
+
+    Attributes:
+        is_saving: whether it fills beyond that, because commands that arrived at an allowed rate are deferred and will
+            be paid together.
     """
 
     def __init__(self, a_second: int, most: int, now_ms: int) -> None:
@@ -167,8 +171,9 @@ class TeamQuota:
 class Quotas:
     """All quotas of a cluster, for one leadership.
 
+    Attributes: has_work: Whether `advance` has anything to do.
+
     Attributes:
-        has_work: Whether `advance` has anything to do.
         appended: The last admitted sequence number of each session. `Admission` maintains it, also without quotas.
     """
 
@@ -290,7 +295,11 @@ class Quotas:
         return found
 
     def why_no_session(self, user: str, count: Callable[[], int]) -> str:
-        """Return why this user gets no other session; "" when it does. count: how many it has."""
+        """Return why this user gets no other session; "" when it does.
+
+        Args:
+            count: how many it has.
+        """
         team = self._up_to_date().get(team_of(OF_USER, user))
         if team is None or not team.quota.sessions or count() < team.quota.sessions:
             return ""

@@ -52,8 +52,9 @@ _NO_OPERATION: Final = encode_operations([[ACCESS, 0, 0]])  # no operation reach
 class RulesCheck:
     """Finds out whether one member knows the current access rules. Used on the member's event loop.
 
+    Args: driver: The member's driver.
+
     Args:
-        driver: The member's driver.
         is_current: Tells whether the member's state has everything that is committed, but for a moment.
         ask_leader: Sends a QUERY frame to the leader, whose answer comes to `answered`. Returns False if no leader can
             be reached.
@@ -130,15 +131,16 @@ class RulesCheck:
     async def confirm(self, wait_seconds: float, answer_seconds: float) -> bool:
         """Wait until the member has applied every change of the rules that was committed before this call.
 
-        Args:
-            wait_seconds: How long to wait for a leader, and then how long to wait until the changes are applied.
-            answer_seconds: How long to wait for an answer once a leader was asked, even if another must be elected.
+        Args: wait_seconds: How long to wait for a leader, and then how long to wait until the changes are applied.
 
         Returns:
             Whether the member has applied them.
 
         Raises:
             NoLeaderError: No leader has answered in time.
+
+        Args:
+            answer_seconds: How long to wait for an answer once a leader was asked, even if another must be elected.
         """
         index = await self._ask(wait_seconds, answer_seconds)
         self._needed_index = max(self._needed_index or 0, index)

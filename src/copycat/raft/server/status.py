@@ -35,7 +35,9 @@ OTHERS = ("started", "leader_changed", "members_changed", "by_hand")
 class Incident(Struct, frozen=True):
     """Something that has happened.
 
-    time_ms: since 1970. name: that of a problem, which began, or with OVER after it, which ended; or one of OTHERS.
+    Attributes:
+        time_ms: since 1970.
+        name: that of a problem, which began, or with OVER after it, which ended; or one of OTHERS.
     """
 
     time_ms: int
@@ -51,35 +53,48 @@ PUBLIC = ("id", "role", "term", "leader")
 class Status(DataStruct, frozen=True, kw_only=True):
     """One server's view, which may differ from another's for a moment.
 
-    release: of Copycat, that this member runs.
-    role: "forming" (waits to hear every listed member once, or to be let in), "follower", "candidate", "leader",
-        "passive" (has no vote, or its log is being refilled), or "halted".
-    leader: the id of the leader this server can reach; None while there is none.
-    why_no_leader: what is missing, for people; None while there is a leader.
-    members: id to address. passive: ids of those without a vote. unreachable: id to the reason its last dial failed.
+    Attributes:
+        release: of Copycat, that this member runs.
+        role: "forming" (waits to hear every listed member once, or to be let in), "follower", "candidate", "leader",
+            "passive" (has no vote, or its log is being refilled), or "halted".
+        leader: the id of the leader this server can reach; None while there is none.
+        why_no_leader: what is missing, for people; None while there is a leader.
+        members: id to address.
+        passive: ids of those without a vote.
+        unreachable: id to the reason its last dial failed.
         removed: the latest ids that have left, which do not return.
-    commit_index, applied_index, last_index, durable_index: the log as far as it is committed, applied, written, and
-        flushed here.
-    first_index, snapshot_index: where the log begins here, and the last index that this member's newest snapshot
-        covers, 0 without one. snapshot_problem: why the last one was not taken, or one that it needs cannot come; None
-        once one has been again. snapshot_ms: when the entry at `snapshot_index` was written, in ms since 1970.
-    free_bytes: the room on this member's disk; None where it is not measured. space_problem: why it takes no commands
-        as a leader, or no entries as a follower, because there is not enough room; None while there is enough.
-    memory_bytes: what the process takes; None without a limit. memory_problem: why, as a leader, it takes only commands
-        that free memory; None while there is enough.
-    checked_index: up to where this member's state is known to be that of the majority; 0 while nothing is.
+        commit_index: the log as far as it is committed, applied, written, and flushed here.
+        applied_index: the log as far as it is committed, applied, written, and flushed here.
+        last_index: the log as far as it is committed, applied, written, and flushed here.
+        durable_index: the log as far as it is committed, applied, written, and flushed here.
+        first_index: where the log begins here, and the last index that this member's newest snapshot covers, 0 without
+            one.
+        snapshot_index: where the log begins here, and the last index that this member's newest snapshot covers, 0
+            without one.
+        snapshot_problem: why the last one was not taken, or one that it needs cannot come; None once one has been
+            again.
+        snapshot_ms: when the entry at `snapshot_index` was written, in ms since 1970.
+        free_bytes: the room on this member's disk; None where it is not measured.
+        space_problem: why it takes no commands as a leader, or no entries as a follower, because there is not enough
+            room; None while there is enough.
+        memory_bytes: what the process takes; None without a limit.
+        memory_problem: why, as a leader, it takes only commands that free memory; None while there is enough.
+        checked_index: up to where this member's state is known to be that of the majority; 0 while nothing is.
         check_problem: states differ, and it is not known yet whose is right; None otherwise.
-    levels: those in force, by name. levels_known: how far this member can go. level_max: beyond which it wants none to
-        be raised, 0 for as far as all can go.
-    sessions, clients: open sessions of the cluster; clients connected to this server.
-    flushes: how long the flushes of the log took since the start. protocol_errors: connections closed since then
-        because they sent what is not Copycat's.
-    certificate_until: the last day of this member's certificate, None without TLS. certificate_problem: what to do when
-        that is near; None before.
-    connections_unnamed: connections, both ways, whose other end has shown no certificate, while TLS is optional.
-    failure: why a halted member has halted.
-    why_not_ready: why clients had better ask another member; None when reads and writes find the cluster here.
-    problems: what is wrong, the worst first. incidents: what has happened lately, the newest last.
+        levels: those in force, by name.
+        levels_known: how far this member can go.
+        level_max: beyond which it wants none to be raised, 0 for as far as all can go.
+        sessions: open sessions of the cluster; clients connected to this server.
+        clients: open sessions of the cluster; clients connected to this server.
+        flushes: how long the flushes of the log took since the start.
+        protocol_errors: connections closed since then because they sent what is not Copycat's.
+        certificate_until: the last day of this member's certificate, None without TLS.
+        certificate_problem: what to do when that is near; None before.
+        connections_unnamed: connections, both ways, whose other end has shown no certificate, while TLS is optional.
+        failure: why a halted member has halted.
+        why_not_ready: why clients had better ask another member; None when reads and writes find the cluster here.
+        problems: what is wrong, the worst first.
+        incidents: what has happened lately, the newest last.
     """
 
     id: str
@@ -223,9 +238,13 @@ QUIET_S = 10.0
 class ProblemKind(Struct, frozen=True, kw_only=True):
     """A kind of problem: when one begins and ends, and what is said then.
 
-    todo: what to do. begins_after, ends_after: seconds for which it must be so, and not be so any more. over: the line
-    at its end, followed by the time it took. level: of the line at its beginning, which is its text; None: the part
-    that found it has logged it at once. needs_leader: without a leader it cannot be seen whether it is over.
+    Attributes:
+        todo: what to do.
+        begins_after: seconds for which it must be so, and not be so any more.
+        ends_after: seconds for which it must be so, and not be so any more.
+        over: the line at its end, followed by the time it took.
+        level: of the line at its beginning, which is its text; None: the part that found it has logged it at once.
+        needs_leader: without a leader it cannot be seen whether it is over.
     """
 
     todo: str
@@ -389,9 +408,11 @@ class ProblemList:
         return [self._current[name] for name in KINDS if name in self._current]
 
     def report(self, name: str, text: str | None, *, over: str = "") -> None:
-        """Report how it is now, and until the next report. text: what is wrong, for people; None: nothing; or UNSEEN.
+        """Report how it is now, and until the next report.
 
-        over: what to say at its end instead of the usual.
+        Args:
+            text: what is wrong, for people; None: nothing; or UNSEEN.
+            over: what to say at its end instead of the usual.
         """
         case = self._cases[name]
         if text == UNSEEN:
@@ -492,8 +513,9 @@ class LastHour:
 
     Call `look` more often than every ten seconds, on the server's loop.
 
-    written: entries of clients since the start, while this member was level with the others. What it reads from its log
-    or is sent later was written before.
+    Attributes:
+        written: entries of clients since the start, while this member was level with the others. What it reads from its
+            log or is sent later was written before.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -527,8 +549,11 @@ class LastHour:
 
 
 def quantile_ms(counts: list[int], q: float) -> float | None:
-    """Return what a share `q` of durations did not exceed, about. counts: how many were within each of BITS. None: of
-    none."""
+    """Return what a share `q` of durations did not exceed, about.
+
+    Args:
+        counts: how many were within each of BITS. None: of none.
+    """
     if not counts[-1]:
         return None
     wanted = q * counts[-1]

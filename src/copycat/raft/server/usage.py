@@ -67,8 +67,10 @@ class Fit(enum.Enum):
 class ScanResult(NamedTuple):
     """The result of a scan.
 
+    Attributes: amounts: The numbers to add up. They describe the state at the time of the scan, but are computed on
+    demand.
+
     Attributes:
-        amounts: The numbers to add up. They describe the state at the time of the scan, but are computed on demand.
         resources: The number of resources that were scanned.
         is_provisional: Whether the amounts include entries that have ended and wait for their removal. Such a count may
             admit a batch, but never refuses one.
@@ -92,8 +94,9 @@ class InFlight(NamedTuple):
 class UsageMeter:
     """Tracks either the entries or the bytes at one path.
 
+    Attributes: counted: The result of the latest complete count, or None before the first one.
+
     Attributes:
-        counted: The result of the latest complete count, or None before the first one.
         is_reserved: Whether all batches must wait, so that small ones cannot starve a large one that was deferred.
     """
 
@@ -107,8 +110,9 @@ class UsageMeter:
     ) -> None:
         """Create a meter that has not counted yet.
 
+        Args: scan: Scans the resources at the path.
+
         Args:
-            scan: Scans the resources at the path.
             in_flight: Returns the ticket and amount of each admitted batch that is not applied yet, oldest first.
             scanner: Runs the scan.
             is_bytes: Whether the amounts are bytes, which take time to compute.

@@ -60,18 +60,24 @@ class SimulationError(AssertionError):
 class SimulatedCluster:
     """`members` members named a, b, c …, and as many clients as are asked for, on a VirtualLoop; see `simulate`.
 
-    seed: decides everything that is random. resources: classes of your own to allow, as for CopycatReplica.
-    machines: instead of resources, what the servers run. config: times of consensus. rule: how links carry.
-    configs: of members that have other times, by name. storage, options: of each member's Storage, such as
-    `{"snapshot_log_size": 4096}`, and of its RaftServer. late: members that do not run before `start` is called.
-    releases: what members run that do not begin with these resources or machines, by name. quiet_ms: for how long all
-    must have been as it is before levels rise. step_seconds: the longest time that one step of a snapshot, a state
-    check or a quota count keeps a member busy.
-    `async with` starts all members, waits for a leader unless one comes late, and in the end lets everything go and
-    checks it.
-
     `network`, `membership`, `invariants`, `trace` and `streams` are there to be used; so is `nodes`, with each member's
     `disk`, `clock` and `server`, also of those that have joined and left.
+
+    Args:
+        seed: decides everything that is random.
+        resources: classes of your own to allow, as for CopycatReplica.
+        machines: instead of resources, what the servers run.
+        config: times of consensus.
+        rule: how links carry.
+        configs: of members that have other times, by name.
+        storage: of each member's Storage, such as `{"snapshot_log_size": 4096}`, and of its RaftServer.
+        options: of each member's Storage, such as `{"snapshot_log_size": 4096}`, and of its RaftServer.
+        late: members that do not run before `start` is called.
+        releases: what members run that do not begin with these resources or machines, by name.
+        quiet_ms: for how long all must have been as it is before levels rise.
+        step_seconds: the longest time that one step of a snapshot, a state check or a quota count keeps a member busy.
+            `async with` starts all members, waits for a leader unless one comes late, and in the end lets everything go
+            and checks it.
     """
 
     def __init__(
@@ -514,8 +520,9 @@ class SimulatedCluster:
     def partition(self, *groups: Iterable[str], one_way: bool = False, refusing: bool = False) -> Callable[[], None]:
         """Cut these groups of hosts off from one another, from the first to the others only if `one_way`.
 
-        refusing: they notice at once, because their connections are reset, and others refused; otherwise they do not.
-        Returns what mends it; so does `heal`. Raises ConfigurationError: what refuses does so both ways.
+        Args:
+            refusing: they notice at once, because their connections are reset, and others refused; otherwise they do
+                not. Returns what mends it; so does `heal`. Raises ConfigurationError: what refuses does so both ways.
         """
         sides = [list(group) for group in groups]
         if refusing:
@@ -531,8 +538,11 @@ class SimulatedCluster:
         return self.partition([name], [other for other in (*self.nodes, *self.hosts) if other != name])
 
     def slow_link(self, source: str, target: str, latency: float, rate: float = 0.0) -> Callable[[], None]:
-        """Let what one host sends to another take so many seconds, at most. rate: bytes a second; 0 is no limit.
-        Returns what mends it."""
+        """Let what one host sends to another take so many seconds, at most.
+
+        Args:
+            rate: bytes a second; 0 is no limit. Returns what mends it.
+        """
         self.note("slow link", source, target)
         rule = replace(self.network.rule, latency=(min(0.01, latency), latency), bytes_per_second=rate or None)
         self.network.set_rule(rule, (source, target))
@@ -665,8 +675,9 @@ def simulate(
 ) -> R:
     """Run `scenario` on a cluster of its own, in virtual time; returns what it returns.
 
-    options: those of SimulatedCluster. Raises what the scenario raises; SimulationError when an invariant was broken,
-    or something failed that was never awaited.
+    Args:
+        options: those of SimulatedCluster. Raises what the scenario raises; SimulationError when an invariant was
+            broken, or something failed that was never awaited.
     """
 
     async def main() -> R:

@@ -59,9 +59,10 @@ REPLAYED_BLOCKS = 32
 class Invariants:
     """Looks at every step of every member, over all their lives.
 
-    replays_snapshots: whether each snapshot is restored at once, and must apply the next blocks as its member does.
-    Otherwise only the few snapshots from which a member happens to restart are tested in that way.
-    marks: what was brought about. Raises InvariantError within the member that breaks a rule, which halts it.
+    Attributes:
+        replays_snapshots: whether each snapshot is restored at once, and must apply the next blocks as its member does.
+            Otherwise only the few snapshots from which a member happens to restart are tested in that way.
+        marks: what was brought about. Raises InvariantError within the member that breaks a rule, which halts it.
     """
 
     def __init__(self) -> None:

@@ -241,7 +241,12 @@ class StepCount:
     Virtual time stands still meanwhile, so nothing else shows a callback that does too much. Counting makes these hosts
     several times as slow.
 
-    hosts: their names. left_out: files whose functions do not count, nor what these call. most: of one callback so far.
+    Args:
+        hosts: their names.
+        left_out: files whose functions do not count, nor what these call.
+
+    Attributes:
+        most: of one callback so far.
     """
 
     def __init__(self, hosts: Container[str], left_out: Container[str] = ()) -> None:
@@ -445,8 +450,10 @@ EPOCH_MS = 1_767_225_600_000  # 2026-01-01: when every simulation begins, by a c
 class SimulatedClock:
     """A `copycat.util.clock.Clock` over the time of a virtual loop. `time` tells that time, in seconds.
 
-    offset: how far ahead the wall clock is, in seconds. rate: how many seconds it counts in one; 1.0 is right.
-    What is changed later holds from then on; only the wall clock ever goes back.
+    Args:
+        offset: how far ahead the wall clock is, in seconds.
+        rate: how many seconds it counts in one; 1.0 is right. What is changed later holds from then on; only the wall
+            clock ever goes back.
     """
 
     def __init__(self, time: Callable[[], float], *, offset: float = 0.0, rate: float = 1.0) -> None:

@@ -139,7 +139,12 @@ class Marks:
                 self.reach("a hole was refilled")
 
     def stepped(self, raft: Raft, was: object, term: int, effects: Sequence[Effect]) -> None:
-        """A member has taken a step. was: its role before; term: its term before."""
+        """A member has taken a step.
+
+        Args:
+            was: its role before
+            term: its term before.
+        """
         self._led(raft)
         before: Effect | None = None
         for effect in effects:

@@ -44,8 +44,12 @@ class LinkRule:
     """The rule by which a link carries: one direction between two hosts. Times in seconds, chances from 0 to 1, of each
     write.
 
-    latency: from, to. stall: chance that a write, and all behind it, comes `stall_seconds` later, as when packets are
-    lost and sent again. cut: chance that the connection breaks within it. bytes_per_second: None is no limit.
+    Attributes:
+        latency: from, to.
+        stall: chance that a write, and all behind it, comes `stall_seconds` later, as when packets are lost and sent
+            again.
+        cut: chance that the connection breaks within it.
+        bytes_per_second: None is no limit.
     """
 
     latency: tuple[float, float] = (0.0002, 0.002)
@@ -85,8 +89,12 @@ def _between(groups: Iterable[Iterable[str]], *, one_way: bool = False) -> list[
 class SimulatedNetwork:
     """The links between hosts, made as they are needed. `rule` holds for every link that has none of its own.
 
-    chooser: what is drawn for delays and faults. on_delivery(source, target, connection, data): told of all that
-    arrives. faults: how often what happened.
+    Args:
+        chooser: what is drawn for delays and faults. on_delivery(source, target, connection, data): told of all that
+            arrives.
+
+    Attributes:
+        faults: how often what happened.
     """
 
     def __init__(

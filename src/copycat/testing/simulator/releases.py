@@ -47,10 +47,13 @@ class Release:
 
     @classmethod
     def of(cls, *resources: Any, level: int | None = None, **options: Any) -> "Release":
-        """One with these resources beside those that are shipped. level: Copycat's own, up to which it knows what to
-        do, with the resources that the first release has, in their first versions; None: all as it is now.
+        """One with these resources beside those that are shipped.
 
         Raises ConfigurationError.
+
+        Args:
+            level: Copycat's own, up to which it knows what to do, with the resources that the first release has, in
+                their first versions; None: all as it is now.
         """
         return cls(machines_for(resources) if level is None else _earlier(resources, level), options)
 

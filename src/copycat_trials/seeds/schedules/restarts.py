@@ -28,8 +28,9 @@ class GrowingNumber:
     """A number that grows all the time, from `begin` to `end`: WRITER writes it, and what READER gets shows how old
     answers are.
 
-    level: of the reads. limit: how long after the next number was acknowledged a read may begin that does not show it,
-    in seconds.
+    Args:
+        level: of the reads.
+        limit: how long after the next number was acknowledged a read may begin that does not show it, in seconds.
     """
 
     def __init__(self, cluster: SimulatedCluster, level: ConsistencyLevel, limit: float) -> None:

@@ -42,7 +42,11 @@ class Scene:
 
 
 def settings_of(election_timeout_ms: int = 500, **others: Any) -> Settings:
-    """With all times that follow from this one, as for a server to which no other is given. others: of Settings."""
+    """With all times that follow from this one, as for a server to which no other is given.
+
+    Args:
+        others: of Settings.
+    """
     config = RaftConfig(election_timeout_ms=election_timeout_ms)
     times = {"heartbeat_ms": config.heartbeat_ms, "lease_ms": config.lease_ms, "session_timeout": 5.0}
     return Settings(election_timeout_ms=election_timeout_ms, **{**times, **others})
