@@ -7,9 +7,6 @@ from xml.etree import ElementTree
 import pytest
 from benchmarks import months
 
-ATTEMPTS = 3
-"""A call may fail if the leader changes just then, as it may on a busy host."""
-
 
 def test_what_has_grown_by_more_than_a_tenth_since_the_first_tenth_is_named() -> None:
     orders = range(10, 1001, 10)
@@ -37,11 +34,12 @@ def test_it_serves_orders_takes_backups_restarts_and_draws(
     # The members are not started with `forked.Popen`, because the benchmark waits for them as its own children.
     for name, few in {"ORDERS": 150, "BACKUPS": 3, "RESTARTS": 1, "SECONDS": 0.1}.items():
         monkeypatch.setattr(months, name, few)
+    # A backup fails if the leader changes meanwhile, so a busy host must not cause an election.
+    command = months.Members.command
+    monkeypatch.setattr(months.Members, "command", lambda *given: [*command(*given), "--election-timeout", "3000"])
     picture = tmp_path / "months.svg"
 
-    for _ in range(ATTEMPTS):
-        if not picture.exists():
-            months.main(["--out", str(tmp_path)])
+    months.main(["--out", str(tmp_path)])
 
     said = capsys.readouterr().out
     assert "150 orders, 3 clients" in said

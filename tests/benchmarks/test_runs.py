@@ -54,6 +54,10 @@ print(json.dumps({"rate": 1000, "p50_ms": 1.5, "p99_ms": 3.0, "servers_us": 9.0}
 class Shared(LocalCluster):
     """One cluster for all: only members that are named are killed, until `end`."""
 
+    def command(self, name: str) -> list[str]:
+        # A case is discarded if the leader changes, so a busy host must not cause an election.
+        return [*super().command(name), "--election-timeout", "3000"]
+
     def start(self, names: Iterable[str] | None = None) -> None:
         if names is not None or not self._processes:
             super().start(names)
@@ -86,10 +90,6 @@ def tiny(directory: Path, **more: Any) -> Options:
     return Options(directory=directory, rounds=1, seconds=0.05, tiny=True, **more)
 
 
-ATTEMPTS = 3
-"""A case is left out of its round if the leader changes meanwhile, as it may on a busy host."""
-
-
 @pytest.mark.parametrize(
     "benchmark",
     [
@@ -112,14 +112,15 @@ ATTEMPTS = 3
     ],
     ids=lambda benchmark: benchmark.name,
 )
-async def test_it_measures_every_case(benchmark: Benchmark, tmp_path: Path) -> None:
+async def test_it_measures_every_case(benchmark: Benchmark, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    if benchmark is failover.BENCHMARK:
+        # It waits for elections, so it gets a cluster of its own with the default timeout.
+        monkeypatch.setattr(cluster, "LocalCluster", LocalCluster)
     keys = [column.key for column in benchmark.columns]
-    for _ in range(ATTEMPTS):
-        report = await run(benchmark, tiny(tmp_path), lambda _: None)
-        missed = [each for each in report["results"] if all(each.get(key) is None for key in keys)]
-        if not missed:
-            break
 
+    report = await run(benchmark, tiny(tmp_path), lambda _: None)
+
+    missed = [each for each in report["results"] if all(each.get(key) is None for key in keys)]
     assert report["results"]
     assert not missed, report
     assert any(result.get(benchmark.picture.column.key) is not None for result in report["results"])
