@@ -89,7 +89,7 @@ def test_with_tls_only_clients_with_a_certificate_are_let_in(tmp_path: Path) -> 
         patroni.check_hostname = True
         assert version(patroni) == "3.5.0"
         assert health(port, patroni) == b"\x08\x01"
-        with pytest.raises(OSError, match=r"certificate required|reset|closed"):
+        with pytest.raises(OSError, match=r"certificate required|reset|closed|Broken pipe"):
             version(certificates.context())
     finally:
         finish(server)
