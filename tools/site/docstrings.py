@@ -38,7 +38,9 @@ class Taken(griffe.Extension):
                     given = pkg.modules_collection[options]
                     construct.parameters = given.parameters
                     told = [each.docstring.value for each in (given, *given.mro()) if each.name != "Options"]
-                    construct.docstring = griffe.Docstring("\n\n".join(told), parent=construct)
+                    # The fields of the options are arguments here.
+                    text = "\n\n".join(told).replace("\nAttributes:\n", "\nArgs:\n")
+                    construct.docstring = griffe.Docstring(text, parent=construct, parser="google")
 
 
 def _classes(place: griffe.Object) -> Iterator[griffe.Class]:

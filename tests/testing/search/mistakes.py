@@ -37,15 +37,15 @@ CORE = (
     _new(
         "A member that starts again has forgotten its vote",
         "core.raft",
-        "self.term, self.vote = term, vote",
-        'self.term, self.vote = term, ""',
+        "self.vote = vote\nself.persisted_term = term",
+        'self.vote = ""\nself.persisted_term = term',
         "it votes twice in a term, and two lead it",
     ),
     _new(
         "A member that starts again has forgotten its term",
         "core.raft",
-        "self.term, self.vote = term, vote",
-        'self.term, self.vote = log.last_term, ""',
+        "self.term = term\nself.vote = vote\nself.persisted_term = term",
+        'self.term = log.last_term\nself.vote = ""\nself.persisted_term = term',
         "it follows a leader that was replaced",
     ),
     _new(
