@@ -4,6 +4,8 @@ import gc
 import logging
 import os
 import signal
+from contextlib import suppress
+from importlib import import_module
 from resource import RUSAGE_SELF, getrusage
 
 import pytest
@@ -43,6 +45,22 @@ def _restore_log_levels():
     for each, level in zip(loggers, levels, strict=True):
         if each.level != level:
             each.setLevel(level)
+
+
+def pytest_sessionstart(session: pytest.Session) -> None:
+    """Let each xdist worker import a different share of the test modules before all workers collect all of them.
+
+    Otherwise, in a fresh clone, every worker compiles every module at the same time.
+    """
+    worker = getattr(session.config, "workerinput", None)
+    if worker is None or session.config.args_source is not pytest.Config.ArgsSource.TESTPATHS:
+        return
+    root = session.config.rootpath
+    paths = [path for path in sorted(root.glob("tests/**/test_*.py")) if path.name != "test_judges.py"]
+    for path in paths[int(worker["workerid"].removeprefix("gw")) :: worker["workercount"]]:
+        # Collection imports such a module again, and reports the error.
+        with suppress(Exception, pytest.skip.Exception):
+            import_module(".".join(path.relative_to(root).with_suffix("").parts))
 
 
 def pytest_collection_finish() -> None:
