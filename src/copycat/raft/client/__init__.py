@@ -1,1 +1,1 @@
-"""A client's session: operations in order, exactly once, across servers."""
+"""The Raft client: a session that executes operations in order and exactly once, even if it changes servers."""

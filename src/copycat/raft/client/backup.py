@@ -1,11 +1,12 @@
-"""Fetches a backup: the leader's newest snapshot, with everything that was acknowledged before the request.
+"""Downloads a backup: a snapshot from the leader that contains every write acknowledged before the request.
 
-The client asks for each piece when it has written the last, so neither side holds more than one. It writes to a
-temporary name, and renames the file when it is whole, synced and verified.
+The client requests each chunk after it has written the previous chunk, so neither side buffers more than one. It writes
+under a temporary name, and renames the file when it is complete, synced and verified.
 
-Only a leader hands out backups, because only it knows what was acknowledged. Other members name the leader. If the
-leader steps down meanwhile, its file remains valid. If the connection is lost before the end, the client starts again
-with any leader, because each member has its own snapshots.
+Only the leader serves backups, because only the leader knows which writes were acknowledged. Other members redirect the
+client to the leader. If the leader steps down during the transfer, its snapshot remains valid. If the connection is
+lost, the client restarts the transfer from the beginning with the current leader, because each member has its own
+snapshots.
 
 Source: protocol §8.7, §10.9.
 """
@@ -49,16 +50,17 @@ from copycat.util.loop_thread import on_own_thread
 from copycat.util.tasks import shielded
 
 PIECE_BYTES = 256 << 10
-BEGINNINGS_MAX = 5  # of the transfer; a cluster that changes its leader more often has other troubles
+BEGINNINGS_MAX = 5  # a cluster that changes its leader more often has bigger problems
 PAUSE_SECONDS = 0.1
-GREETING_SECONDS = 2.0  # a server says who leads as soon as it is connected to, once its cluster has formed
+# Once its cluster has formed, a server sends a leader notice immediately after the handshake.
+GREETING_SECONDS = 2.0
 
 RunJob = Callable[[Callable[[], object]], Awaitable[None]]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Backup:
-    """A backup that was taken: where it is, the last index it holds, its size in bytes, and of which cluster."""
+    """A completed backup: its path, the last log index that it contains, its size in bytes, and its cluster's id."""
 
     path: str
     index: int
@@ -67,7 +69,11 @@ class Backup:
 
 
 class _LostError(Exception):
-    """This server is of no use, or no longer: try another. `is_begun`: pieces had come."""
+    """The current server cannot provide the backup, so another server should be tried.
+
+    Attributes:
+        transfer_started: Whether the download had already started.
+    """
 
     def __init__(self, reason: str, *, is_begun: bool = False) -> None:
         super().__init__(reason)
@@ -84,17 +90,22 @@ async def fetch_backup(
     disk: Disk | None = None,
     run_job: RunJob | None = None,
 ) -> Backup:
-    """Write a backup of the cluster at these addresses to `path`, which is a new file unless `force`.
+    """Download a backup from the cluster at `addresses`, and write it to `path`.
 
-    Raises: ConfigurationError if there is such a file already; NoLeaderError or ConnectError, with what was tried, when
-    no leader was found or it was lost again and again; AuthenticationError, at once, when no server takes this client,
-    and one will not by its certificate; StorageError when the leader cannot take a snapshot, or the file
-    cannot be written; CorruptionError when what came is not sound. Nothing is left of it then; nor when cancelled, or
-    else all of it, if that came too late.
+    After an error, no file is left behind. After a cancellation, the file is either absent or complete.
 
     Args:
-        timeout: in seconds, how long to look for a leader, and to wait for each answer of it.
-        run_job: runs a call that writes to the disk; by default on a thread.
+        force: Whether to replace an existing file.
+        timeout: Seconds to search for a leader, and to wait for each of its responses.
+        run_job: Runs a function that writes to the disk. The default runs it on a thread.
+
+    Raises:
+        ConfigurationError: If the file already exists.
+        NoLeaderError: If no leader was found.
+        ConnectError: If no server responds, or the transfer is interrupted repeatedly.
+        AuthenticationError: Immediately, if no server accepts the client and at least one rejects its certificate.
+        StorageError: If the leader cannot take a snapshot, or the file cannot be written.
+        CorruptionError: If the downloaded snapshot is corrupt.
     """
     known = list(dict.fromkeys(addresses))
     disk = disk if disk is not None else OsDisk()
@@ -102,7 +113,7 @@ async def fetch_backup(
 
 
 class _Fetcher(Struct):
-    """One backup, from whichever servers it takes."""
+    """Downloads one backup, trying the servers in turn until it finds the leader."""
 
     transport: Transport
     addresses: list[str]
@@ -112,8 +123,8 @@ class _Fetcher(Struct):
     disk: Disk
     run_job: RunJob
     tried: dict[str, str] = {}
-    members: dict[str, str] = {}  # id to address, of those that answered at one
-    leader: str | None = None  # the address of the leader last heard of
+    members: dict[str, str] = {}  # for the members that have responded
+    leader: str | None = None  # from the most recent leader notice
 
     async def run(self) -> Backup:
         BackupFile(self.disk, self.path, force=self.force)  # raises now if the file cannot be written
@@ -121,7 +132,7 @@ class _Fetcher(Struct):
         deadline = loop.time() + self.timeout
         beginnings = 0
         while True:
-            refusal: AuthenticationError | None = None  # of this round
+            refusal: AuthenticationError | None = None  # in this round
             asked = set[str]()  # in this round
             for address in self._in_order():
                 asked.add(address)
@@ -135,9 +146,11 @@ class _Fetcher(Struct):
                         beginnings += 1
                         deadline = loop.time() + self.timeout
                     if self.leader is not None and self.leader not in asked:
-                        break  # it is known who leads; but members may reach it where this client does not
+                        # Try the leader next, unless its advertised address has already failed in this round. This
+                        # client may have to reach it at another address than the members do.
+                        break
             if refusal is not None and not self.members:
-                raise refusal  # time mends no certificate
+                raise refusal  # retrying cannot fix a rejected certificate
             if beginnings >= BEGINNINGS_MAX or loop.time() >= deadline:
                 raise self._error(beginnings)
             await asyncio.sleep(PAUSE_SECONDS)
@@ -157,7 +170,11 @@ class _Fetcher(Struct):
         return ConnectError(f"no server answered within {self.timeout:g} s. {tried}. {advice}", tried=self.tried)
 
     async def _fetch(self, address: str) -> Backup:
-        """Raises _LostError where another server may do; and what ends the whole."""
+        """Download the backup from the server at `address`.
+
+        Raises:
+            _ServerUnusableError: If another server should be tried. Any other error is final.
+        """
         answers = _Answers(address)
         try:
             connection = await self.transport.connect(
@@ -179,13 +196,13 @@ class _Fetcher(Struct):
             connection.close()
 
     async def _begin(self, connection: Connection, answers: "_Answers", member: str) -> tuple[int, int]:
-        """Ask, and wait until the snapshot is there: its index and size."""
+        """Request a snapshot, wait until it is ready, and return its log index and size."""
         term = 0
         while True:
             frame = await answers.next(self.timeout if term else min(GREETING_SECONDS, self.timeout))
             if frame[0] == Tag.LEADER:
                 heard = self._hear(frame, member)
-                if heard > term:  # what was asked in an earlier term is forgotten
+                if heard > term:  # a leader forgets the requests of earlier terms
                     term = heard
                     answers.request += 1
                     connection.send(HEADER_BACKUP.pack(Tag.BACKUP, answers.request))
@@ -197,7 +214,11 @@ class _Fetcher(Struct):
                     return index, size
 
     def _hear(self, frame: bytes, member: str) -> int:
-        """The term in which this member leads. Raises _LostError when that is another."""
+        """Return the term from a leader notice that names `member` as the leader.
+
+        Raises:
+            _ServerUnusableError: If the notice names another leader, or none.
+        """
         notice = decode_notice(frame)
         leader = notice.leader
         if not leader:
@@ -210,7 +231,7 @@ class _Fetcher(Struct):
     async def _transfer(
         self, connection: Connection, answers: "_Answers", index: int, size: int, cluster_id: bytes
     ) -> Backup:
-        """Ask for piece after piece, and write them."""
+        """Download the snapshot chunk by chunk, and write it to the backup file."""
         file = BackupFile(self.disk, self.path, force=self.force)
         try:
             while file.size < size:
@@ -244,7 +265,7 @@ class _Fetcher(Struct):
 
 
 async def _beside(job: Callable[[], object]) -> None:
-    """Run on a thread; when cancelled, wait until it has ended: a file must not be closed while it is written."""
+    """Run `job` on a thread. If cancelled, wait for it anyway, because the file must not be closed during a write."""
     future = on_own_thread(job, "copycat-backup")
     try:
         await shielded(future)
@@ -254,10 +275,10 @@ async def _beside(job: Callable[[], object]) -> None:
 
 
 class _Answers:
-    """The frames of one connection, in order, and its end."""
+    """Queues the frames that arrive on a connection, followed by an error when the connection closes."""
 
     def __init__(self, address: str) -> None:
-        self.request = 0  # the newest that was sent
+        self.request = 0
         self._address = address
         self._frames: asyncio.Queue[bytes | _LostError] = asyncio.Queue()
 
@@ -270,7 +291,11 @@ class _Answers:
         self._frames.put_nowait(_LostError(reason_of(error, self._address) if error else "closed the connection"))
 
     async def next(self, timeout: float) -> bytes:
-        """The next frame. Raises _LostError, also when none comes in time."""
+        """Return the next frame.
+
+        Raises:
+            _ServerUnusableError: If the connection is closed, or no frame arrives within `timeout` seconds.
+        """
         try:
             async with asyncio.timeout(timeout):
                 frame = await self._frames.get()

@@ -1,13 +1,13 @@
 """Connections to servers, shared by the clients of one event loop.
 
-Each client has a `Channel`, which it uses like a connection of its own. What many clients send in one turn leaves in
-one write, and costs the server one read and one turn. So a process with many sessions costs both sides little more than
-one busy session. A client that has a connection for itself pays for one function call. When the connection has no room
-for all, it takes a share from each client after the other, and keep-alives go first.
+Each client has a `Channel`, which it uses like a connection of its own. The frames that all clients send in one
+event-loop iteration go out in one write, which costs the server one read and one iteration. A process with many
+sessions therefore costs both sides little more than one busy session. For a client that does not share its connection,
+the overhead is one function call. When the send buffer is full, the clients are served round-robin, and keep-alives go
+first.
 
-A response goes to the channel that sent the request. It names a session, the nonce of a registration or the number of a
-request, and each of these came from one channel. LEADER notices go to all channels, and the latest one also to channels
-that join later.
+Each response is routed to the channel that sent the request, by its session id, registration nonce or request number.
+LEADER notices go to all channels, and the latest notice is replayed to channels that are added later.
 
 Source: protocol §5; docs/decisions/0007-the-block-is-the-unit.md.
 """
@@ -44,21 +44,23 @@ from copycat.util.address import Address
 _log = logging.getLogger(__name__)
 
 TOGETHER_BYTES_MAX = 16 * 1024
-"""Frames of one turn leave together, up to so many bytes. Beyond that the connection must say whether it takes more."""
+"""The frames of one event-loop iteration are coalesced into one write, up to this many bytes.
+
+Beyond that, the connection is flushed to find out whether it can accept more.
+"""
 
 KEPT_MAX = 1000
-"""So many sessions are kept alive by one frame."""
 
 TOGETHER_SECONDS = 0.05
-"""How long a keep-alive that may wait does so, for those of other clients."""
+"""How long a keep-alive that is not urgent is delayed, so that it can share a frame with those of other clients."""
 
 CHANNELS_MAX = 1 << (63 - REQUEST_BITS)
-"""So many clients a connection can have in its life: each has numbers of its own for requests."""
+"""The maximum number of channels over a connection's lifetime. Each channel needs its own range of request numbers."""
 
 _NUMBER = struct_Struct("<Q")
 
 ChannelHandler = Callable[[list[bytes]], object]
-"""Takes the frames that arrived together on a channel."""
+"""A callback that receives the frames that arrived together on a channel."""
 
 _KEEP_ALIVE = int(Tag.KEEP_ALIVE)
 _REGISTER = int(Tag.REGISTER)
@@ -73,11 +75,14 @@ _OF_REQUESTS = frozenset({Tag.ANSWER, Tag.QUERY_REFUSED})
 
 
 class Carried(Struct, frozen=True):
-    """The bytes that a connection has carried so far, and whether more is under way: `is_receiving` a frame has begun
-    to arrive; `is_sending` something has left, and the other side's system has not acknowledged it.
+    """A sample of a connection's traffic counters, used to detect whether a transfer is making progress.
 
     Attributes:
-        round_trip: how long an answer of that system takes at most, in seconds; 0 if that is not known.
+        received_bytes: The number of bytes received so far.
+        acknowledged_bytes: A counter that grows as the peer acknowledges sent bytes.
+        is_receiving: Whether a frame has partly arrived.
+        is_sending: Whether the peer has yet to acknowledge some sent data.
+        round_trip: An upper bound on the time that an acknowledgement takes, in seconds, or 0 if it is unknown.
     """
 
     received: int = 0
@@ -87,19 +92,22 @@ class Carried(Struct, frozen=True):
     round_trip: float = 0.0
 
     def goes_on(self, before: "Carried") -> bool:
-        """Whether data has moved since `before`, and still does."""
+        """Return whether a transfer is still in progress and has advanced since the sample `before`."""
         return (self.is_receiving and self.received > before.received) or (
             self.is_sending and self.heard > before.heard
         )
 
 
 class Channel(Struct, eq=False):
-    """One client's part of a connection.
+    """One client's view of a connection that it may share with other clients.
 
     Attributes:
-        handler: gets every frame until it is closed.
-        on_close: called once, when the connection is lost, with the error if there was one; not after `close`.
-        on_writable: called whenever `writable` is True again.
+        handler: Receives the channel's frames until the channel is closed.
+        on_close: Callbacks that run once when the connection is lost, with the error if there was one. They do not run
+            after `close`.
+        on_writable: Callbacks that run whenever `writable` becomes True again.
+        has_leader_notice: Whether the channel has received a LEADER frame.
+        routing_keys: The session ids and registration nonces whose responses go to this channel.
     """
 
     shared: "SharedConnection"
@@ -108,57 +116,57 @@ class Channel(Struct, eq=False):
     on_close: list[Callable[[Exception | None], object]] = []
     on_writable: list[Callable[[], object]] = []
     is_closed: bool = False
-    is_told: bool = False  # of who leads, or that no member does
-    names: list[int | bytes] = []  # of sessions and registrations that it owns
+    is_told: bool = False
+    names: list[int | bytes] = []
 
     @property
     def first_request(self) -> int:
-        """The number from which its requests are counted."""
+        """The start of this channel's range of request numbers."""
         return self.number << REQUEST_BITS
 
     @property
     def peer_hello(self) -> bytes:
-        """The server's hello."""
+        """The hello message that the server sent in the handshake."""
         return self.shared.connection.peer_hello
 
     @property
     def writable(self) -> bool:
-        """False while frames of this client wait for room. Keep-alives go first; anything else should wait, too."""
+        """False while this channel's frames are queued for buffer space. Only keep-alives should be sent then."""
         return self not in self.shared.queue.lines
 
     @property
     def flow(self) -> Carried:
-        """The bytes that move on the connection, also for other clients."""
+        """The traffic counters of the underlying connection, which include the traffic of other clients."""
         return self.shared.flow
 
     def send(self, frames: list[bytes]) -> None:
-        """Send these frames, in order: now if no other client shares the connection, else when this turn is over.
+        """Send frames in order: immediately, or at the end of this loop iteration if the connection is shared.
 
-        What the connection has no room for waits. When another leader is named it is dropped, because each client then
-        sends again what is unanswered.
+        Frames that do not fit in the send buffer are queued. A leader notice drops the queue, because each client then
+        resends its unanswered requests.
         """
         if not self.is_closed:
             self.shared.send(self, frames)
 
     def send_when_convenient(self, keep_alive: bytes) -> None:
-        """Send this within a moment, together with those of other clients."""
+        """Send a keep-alive after a short delay, in one frame with the keep-alives of other clients."""
         if not self.is_closed:
             self.shared.send_when_convenient(self, keep_alive)
 
     def close(self) -> None:
-        """Take no further frame. The connection ends in order when no channel is left."""
+        """Close the channel. When its last channel is closed, the connection is closed cleanly."""
         if not self.is_closed:
             self.is_closed = True
             self.shared.leave(self)
 
     def abandon(self) -> None:
-        """Close, and let no other client join this connection: the server may have lost it already."""
+        """Close the channel, and stop new clients from using the connection, which the server may have lost."""
         self.shared.is_in_doubt = True
         self.close()
 
 
 class SharedConnection:
-    """A connection and its channels. `connection` is set once it was dialled."""
+    """Multiplexes the channels of several clients over one connection. `attach` sets `connection` after dialling."""
 
     def __init__(self, on_end: Callable[["SharedConnection"], object], turn_end: "TurnEnd") -> None:
         self._turn_end = turn_end
@@ -167,21 +175,23 @@ class SharedConnection:
         self.is_in_doubt = False
         self._on_end = on_end
         self._channels: dict[int, Channel] = {}
-        self._owners: dict[int | bytes, Channel] = {}  # of sessions by id, of registrations by nonce
-        self._waiting: dict[Channel, None] = {}  # whose `on_sent` is due when all of theirs has left
+        self._owners: dict[int | bytes, Channel] = {}  # keyed by session id or registration nonce
+        # The channels whose `on_writable` callbacks must run once all their queued frames have been sent.
+        self._waiting: dict[Channel, None] = {}
         self._next_number = 0
         self._notice = b""  # the latest LEADER frame
-        self._kept: list[bytes] = []  # what keep-alives say that wait for others
+        self._kept: list[bytes] = []  # the bodies, without headers
         self._alarm: asyncio.TimerHandle | None = None
         self._heartbeat: Heartbeat | None = None
         self._tap: Tap | None = None
-        self.may_have_tap = True  # until that was tried in vain
+        self.may_have_tap = True  # until an attempt to borrow the socket fails
 
     def begin(self, connection: Connection) -> None:
-        """The connection was dialled."""
+        """Start using a newly established connection."""
         self.connection = connection
         if isinstance(connection, FramedConnection):
-            connection.replace_large(instead_of)  # it fails only the call that asked for it
+            # An oversized response then fails only the call that requested it.
+            connection.replace_large(instead_of)
             if _takes_parts(connection):
                 connection.send_ahead_little()
                 self._heartbeat = Heartbeat(connection, self._close_tap)
@@ -191,23 +201,27 @@ class SharedConnection:
 
     @property
     def flow(self) -> Carried:
-        """The bytes that move on it. Of a transport that does not tell: nothing."""
+        """The connection's traffic counters. They are all zero if the transport does not report them."""
         connection = self.connection
         if not isinstance(connection, FramedConnection):
             return Carried()
         received = connection.received_bytes
         is_receiving = connection.is_receiving
-        if (window := connection.window) is None:  # an earlier release tells only what has not left yet
+        # With a server of an older release, only the number of unsent bytes is known.
+        if (window := connection.window) is None:
             return Carried(received, -connection.buffered_bytes, is_receiving, connection.buffered_bytes > 0)
         return Carried(received, window.heard, is_receiving, window.is_awaited, window.round_trip)
 
     @property
     def takes_more(self) -> bool:
-        """Whether another client may join."""
+        """Whether another client may add a channel to this connection."""
         return not (self.is_in_doubt or self.connection.is_closed or self._next_number == CHANNELS_MAX)
 
     def tap(self) -> Tap | None:
-        """The way of other threads to it; None unless it is idle, has a socket, and serves one client."""
+        """Return the object through which other threads can use the socket directly.
+
+        Return None unless the connection is idle, has a real socket, and serves only one client.
+        """
         connection = self.connection
         if self._tap is None and self.may_have_tap:
             with suppress(OSError):
@@ -221,7 +235,7 @@ class SharedConnection:
             self._tap.close()
 
     def join(self, handler: ChannelHandler) -> Channel:
-        """A channel more. `handler` is not called before the caller's turn is over."""
+        """Create a channel on this connection. `handler` is not called before the next event-loop iteration."""
         self._close_tap()
         channel = self._channels[self._next_number] = Channel(self, self._next_number, handler)
         self._next_number += 1
@@ -237,14 +251,15 @@ class SharedConnection:
             channel.handler([self._notice])
 
     def leave(self, channel: Channel) -> None:
-        """A channel was closed."""
+        """Remove a closed channel, and close the connection if no channel remains."""
         self._close_tap()
         self._channels.pop(channel.number, None)
         self._disown(channel)
         self._waiting.pop(channel, None)
         for frame in self.queue.forget(channel):
             if frame[0] == _UNREGISTER:
-                self.connection.send(frame)  # its session ends without what came before
+                # Still end the session, although the frames that were queued before this one are dropped.
+                self.connection.send(frame)
         if not self._channels:
             self._ended()
             self.connection.close()
@@ -255,17 +270,19 @@ class SharedConnection:
         queue = self.queue
         first = frames[0]
         if self._kept:
-            self._send_kept()  # what a client sends does not overtake what it sent before
-        if first[0] == _KEEP_ALIVE:  # what a session begins with on any connection
+            # A client's frames must not overtake its own deferred keep-alive.
+            self._send_kept()
+        if first[0] == _KEEP_ALIVE:  # a session's first frame on any connection
             self._own(_NUMBER.unpack_from(first, HEADER_KEEP_ALIVE.size)[0], channel)
             if queue.lines or not connection.writable:
-                connection.send(first)  # ahead of its own, too: what came before does not depend on it
+                # The keep-alive may overtake this channel's queued frames too, because they do not depend on it.
+                connection.send(first)
                 if len(frames) == 1:
                     return
                 frames = frames[1:]
         elif first[0] == _REGISTER:
             if first[1:17] not in self._owners:
-                self._disown(channel)  # the session before is over
+                self._disown(channel)  # the previous session has ended
             self._own(first[1:17], channel)
         is_alone = len(self._channels) == 1
         if len(frames) > 1 or not queue.passes(first):
@@ -273,12 +290,12 @@ class SharedConnection:
             if channel in queue.lines:
                 self._waiting[channel] = None
         else:
-            connection.send(first)  # as nearly always
+            connection.send(first)  # the common case
         if is_alone or connection.buffered_bytes > TOGETHER_BYTES_MAX:
             connection.flush()
 
     def send_when_convenient(self, channel: Channel, keep_alive: bytes) -> None:
-        """Send a keep-alive, when others share the connection together with theirs."""
+        """Send a keep-alive. On a shared connection, delay it briefly to combine it with those of other clients."""
         if len(self._channels) == 1:
             self.send(channel, [keep_alive])
             return
@@ -306,7 +323,7 @@ class SharedConnection:
         channel.names.clear()
 
     def on_frames(self, _connection: Connection, frames: list[bytes]) -> None:
-        """Everything that arrived together: to each channel what is its own, together."""
+        """Route incoming frames to their channels, calling each channel's handler once with all of its frames."""
         channels = self._channels
         if len(channels) == 1 and _NOTED.isdisjoint([frame[:1] for frame in frames]):
             (alone,) = channels.values()
@@ -317,8 +334,9 @@ class SharedConnection:
             tag = frame[:1]
             if tag == _LEADER:
                 self._notice = frame
-                if channels:  # this may come with the server's hello, before `begin`
-                    self.queue.forget_all()  # all of it is sent again
+                # The notice may arrive with the server's hello, before `attach` has created the queue.
+                if channels:
+                    self.queue.forget_all()  # the clients resend these frames
                 for channel in channels.values():
                     channel.is_told = True
                     shares.setdefault(channel, []).append(frame)
@@ -335,8 +353,10 @@ class SharedConnection:
             self._turn_end.release()
 
     def _owner_of(self, frame: bytes) -> Channel | None:
-        """The channel that a frame is for; None if it has closed. Any channel may get, and refuse, a frame that no
-        server sends."""
+        """Return the channel that a frame belongs to, or None if that channel has been closed.
+
+        An unknown or malformed frame goes to an arbitrary channel, whose session rejects it.
+        """
         tag = frame[0] if frame else 0
         try:
             if tag in _OF_SESSIONS:
@@ -352,12 +372,12 @@ class SharedConnection:
                 return owner
             if tag == Tag.REGISTER_REFUSED:
                 return self._owners.get(frame[1:17])
-        except StructError:  # too short for what it is
+        except StructError:  # the frame is too short for its tag
             pass
         return next(iter(self._channels.values()), None)
 
     def _share_kept(self, frame: bytes, shares: dict[Channel, list[bytes]]) -> None:
-        """One frame confirms many sessions: give each client the part about its own."""
+        """Split a KEPT frame that confirms several sessions into one frame for each session's channel."""
         body = frame[HEADER_KEPT.size :]
         for at in range(0, len(body), KEPT_SESSION.size):
             one = _ONE_KEPT + body[at : at + KEPT_SESSION.size]
@@ -375,7 +395,7 @@ class SharedConnection:
         self._on_end(self)
         if self._heartbeat is not None:
             self._heartbeat.stop()
-        self._send_kept()  # on a connection that is closed, that only cancels its timer
+        self._send_kept()  # on a closed connection, this only cancels the timer
 
     def _closed(self, _connection: Connection, error: Exception | None) -> None:
         self._ended()
@@ -399,11 +419,11 @@ def _takes_parts(connection: Connection) -> bool:
 
 
 class ConnectionPool:
-    """The connections of those clients of the running loop that have one transport: one to each server.
+    """The connections that the clients with the same event loop and transport share, one for each server.
 
     Args:
-        transport: dials.
-        is_owned: whether it is closed with the last client.
+        transport: Used to dial servers.
+        is_owned: Whether the pool closes the transport when its last client is removed.
     """
 
     def __init__(self, transport: Transport, *, is_owned: bool = False) -> None:
@@ -418,21 +438,23 @@ class ConnectionPool:
         self._dialling: dict[Address, asyncio.Future[CopycatError | None]] = {}
 
     def enter(self) -> None:
-        """A client begins to use it."""
+        """Record that another client uses this pool."""
         self._users += 1
 
     async def leave(self) -> None:
-        """A client uses it no longer."""
+        """Record that a client has stopped using this pool. After the last client, close an owned transport."""
         self._users -= 1
         if not self._users and self._is_owned:
             self.is_closed = True
             await self.transport.close()
 
     async def connect(self, address: Address, handler: ChannelHandler, *, timeout: float) -> Channel:
-        """A channel to the server at `address`: of the connection there is, or of one that is dialled within `timeout`
-        seconds.
+        """Return a new channel to the server at `address`, dialling it if there is no usable connection.
 
-        Raises what `Transport.connect` raises, also for the others that wait for the same dial.
+        Errors of `Transport.connect` are raised in every client that is waiting for the same dial.
+
+        Args:
+            timeout: The time limit for dialling, in seconds.
         """
         while (shared := self._open.get(address)) is None or not shared.takes_more:
             if (dialling := self._dialling.get(address)) is None:
@@ -455,7 +477,8 @@ class ConnectionPool:
             raise
         finally:
             del self._dialling[address]
-            dialled.set_result(failure)  # None, too, when the client that dialled gave up: then another does
+            # The result is also None if the dialling client was cancelled. Another client then dials.
+            dialled.set_result(failure)
 
     def _forget(self, address: Address, ended: SharedConnection) -> None:
         if self._open.get(address) is ended:
@@ -463,14 +486,19 @@ class ConnectionPool:
 
 
 _pools: "WeakValueDictionary[tuple[int, int, object], ConnectionPool]" = WeakValueDictionary()
-"""By loop and transport, whose ids are theirs alone as long as their pool refers to them; and by `tls`."""
+"""The connection pools, keyed by the id of the event loop, the id of the transport, and `tls`.
+
+The ids cannot be reused while a pool exists, because the pool refers to both objects.
+"""
 
 
 def pool_of(transport: Transport | None, tls: TlsSource | None = None) -> ConnectionPool:
-    """The pool of the running loop's clients with this transport; None: of those that have none of their own, and the
-    same `tls`.
+    """Return the connection pool for the running event loop and `transport`, creating it if necessary.
 
-    Raises ConfigurationError when that cannot be used.
+    Clients whose `transport` is None share a TCP pool if they have the same `tls`.
+
+    Raises:
+        ConfigurationError: If `tls` cannot be used.
     """
     key = (id(asyncio.get_running_loop()), id(transport), os.fspath(tls) if isinstance(tls, os.PathLike) else tls)
     pool = _pools.get(key)
@@ -482,8 +510,10 @@ def pool_of(transport: Transport | None, tls: TlsSource | None = None) -> Connec
 
 
 class TurnEnd:
-    """Calls back when everything that is ready to run now has run. For all clients of a loop that is one callback of
-    the loop's."""
+    """Runs callbacks after all other work that is currently ready on the event loop.
+
+    All clients of a pool share one event-loop callback for this.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -491,18 +521,20 @@ class TurnEnd:
         self._is_held = False
 
     def call(self, callback: Callable[[], object]) -> None:
-        """Call this then, once."""
+        """Run `callback` once, after the work that is currently ready on the event loop."""
         self._callbacks.append(callback)
         if len(self._callbacks) == 1 and not self._is_held:
             self._loop.call_soon(self._run)
 
     def hold(self) -> None:
-        """Several clients are about to get their answers. Until `release`, none of their turns ends: else what follows
-        the first answer would leave without the rest."""
+        """Postpone the callbacks until `release`, while responses are dispatched to several clients.
+
+        Otherwise, the calls that follow the first client's response would be sent separately from the rest.
+        """
         self._is_held = True
 
     def release(self) -> None:
-        """All have their answers."""
+        """Schedule the callbacks that were postponed by `hold`."""
         self._is_held = False
         if self._callbacks:
             self._loop.call_soon(self._run)
@@ -512,27 +544,31 @@ class TurnEnd:
         for callback in callbacks:
             try:
                 callback()
-            except Exception as error:  # costs its own client
+            except Exception as error:  # must not affect other clients
                 self._loop.call_exception_handler({"message": "a client could not send", "exception": error})
 
 
 # -- silence -----------------------------------------------------------------------------------------------------------
 
 SILENT_SECONDS = 2.0
-"""A client that is without a server for less finds another, as after every restart of one."""
+"""How long a server may be silent before the client pings it or logs a loss of contact.
+
+Shorter gaps are normal: after any server restart, a client needs a moment to find another server.
+"""
 
 ANSWER_SECONDS = 2.0
 
 
 class Heartbeat:
-    """Finds out that a connection is dead although no client has anything to say on it. Watches it until `stop`.
+    """Detects that an idle connection is dead, by pinging the server. It runs until `stop` is called.
 
-    A client that waits for a lock only listens, and its keep-alives are as rare as its session is long. So whenever a
-    server was silent for a moment, it is asked for a sign of life, once for all clients of the connection. Sessions of
-    the usual length say enough for that not to happen. The server must be one that echoes marks.
+    A client that waits for a lock only listens, and if its session timeout is long, its keep-alives are rare. So
+    whenever the server has been silent for a while, one ping is sent on behalf of all clients of the connection.
+    Sessions with the usual timeout send enough keep-alives that this never happens. The server must be recent enough to
+    respond to pings.
 
     Args:
-        close_tap: takes the connection back from other threads.
+        reclaim_socket: Takes the socket back from threads that use it in direct mode.
     """
 
     def __init__(self, connection: FramedConnection, close_tap: Callable[[], object]) -> None:
@@ -543,11 +579,11 @@ class Heartbeat:
         self._timer = asyncio.get_running_loop().call_later(SILENT_SECONDS, self._look)
 
     def stop(self) -> None:
-        """Look no more."""
+        """Stop monitoring the connection."""
         self._timer.cancel()
 
     def _look(self) -> None:
-        # A loop that stood still has read what waited in its sockets before this is called.
+        # After a stall, the event loop reads the data waiting in its sockets before it runs this timer.
         connection = self._connection
         is_silent = connection.received_bytes == self._received
         if is_silent and self._is_asked:
@@ -563,26 +599,27 @@ class Heartbeat:
 
 
 class Contact:
-    """Tells people that the cluster cannot be reached, and that it can be again: once for all clients of a pool.
+    """Logs when contact with the cluster is lost and when it is restored, once for all clients of a pool.
 
-    Times are the loop's, in seconds.
+    Times are in seconds, on the event loop's clock.
     """
 
     def __init__(self) -> None:
         self._lost_at: float | None = None
 
     def lost(self, since: float, now: float, why: str) -> None:
-        """Since then no server confirms some client's session.
+        """Log that the cluster is unreachable, unless that has already been logged.
 
         Args:
-            why: what was tried, and why it failed.
+            since: The time since which no server has confirmed the client's session.
+            why: Which servers were tried, and why each attempt failed.
         """
         if self._lost_at is None:
             self._lost_at = since
             _log.warning("no contact with the cluster for %.1f s: %s", now - since, why, extra={"why": why})
 
     def found(self, now: float, server: str) -> None:
-        """`server` confirms a session."""
+        """Log that contact with the cluster is restored, if its loss was logged. `server` names the new server."""
         if self._lost_at is not None:
             _log.warning("in contact with the cluster again after %.1f s: %s", now - self._lost_at, server)
             self._lost_at = None

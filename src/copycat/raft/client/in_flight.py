@@ -1,6 +1,6 @@
-"""Parts of a session: batches, operations and their results, events, queries, reports, and what it lends.
+"""Building blocks of a client session: reports, command batches, events, queries and direct-mode counters.
 
-They know no asyncio, no sockets and no clock. `session` puts them together.
+Nothing in this module uses asyncio, sockets or a clock. The `session` module combines these parts.
 
 Source: protocol §3.7, §5.3, §6.
 """
@@ -69,14 +69,14 @@ HELLO = encode_hello(Hello(role="client", parts=True))
 # -- reports -----------------------------------------------------------------------------------------------------------
 
 Token = Any
-"""What the caller passes with an operation, and gets back with its result. Here it is always a future."""
+"""An opaque value that the caller passes with an operation and gets back with its result. In practice, a future."""
 
 
 class Resolved(Struct):
-    """Results came, in the order of calls. A result may be a Failure.
+    """Reports the results of several commands or queries, in call order. A result may be an `OperationFailure`.
 
     Attributes:
-        index: in the log, of the last one, if they are of commands.
+        index: The log index of the last command. It is 0 for queries.
     """
 
     tokens: list[Token]
@@ -86,14 +86,15 @@ class Resolved(Struct):
 
 
 class SessionBegun(Struct):
-    """The session began."""
+    """Reports that the servers have registered the session."""
 
 
 class RegistrationRefused(Struct):
-    """There will be no session: the servers do not grant what was asked for.
+    """Reports that the servers refused to register the session.
 
     Attributes:
-        is_full: the user has as many sessions as it may have, so there may be one later, and the client asks again.
+        is_over_quota: Whether the user has reached the session quota. The client then retries, because a later attempt
+            may succeed.
     """
 
     detail: str
@@ -101,21 +102,26 @@ class RegistrationRefused(Struct):
 
 
 class KeptAlive(Struct):
-    """The servers know that the session lives."""
+    """Reports that the servers have responded to a keep-alive."""
 
 
 class Delivered(Struct):
-    """Events came, in batches of one index each: [index, [target, instance, event id, *arguments], ...]."""
+    """Reports events that are ready for delivery to their handlers.
+
+    Attributes:
+        batches: One list for each log index, of the form `[index, [target, instance, event id, *arguments], ...]`.
+    """
 
     batches: list[list[Any]]
 
 
 class CommandsRefused(Struct):
-    """Commands that certainly did not happen and will not, because waiting would not help.
+    """Reports refused commands that were definitely not applied, and that the session will not retry.
 
     Attributes:
-        detail: why.
-        operations: theirs, if that was perhaps only for the sake of other calls.
+        detail: The reason for the refusal.
+        operations: The encoded commands, if they may have stopped waiting only to unblock other calls. They can then be
+            submitted again.
     """
 
     tokens: list[Token]
@@ -124,7 +130,7 @@ class CommandsRefused(Struct):
 
 
 class QueriesRefused(Struct):
-    """Queries that no server will answer."""
+    """Reports queries that were refused and will not be retried."""
 
     tokens: list[Token]
     reason: Reason
@@ -132,12 +138,12 @@ class QueriesRefused(Struct):
 
 
 class SessionOver(Struct, kw_only=True):
-    """The session is over; queries are not part of it and stay.
+    """Reports that the session has ended. Pending queries are not affected, and continue in the next session.
 
     Attributes:
-        sent: commands whose outcome will never be known.
-        unsent: commands that never left, or were refused with certainty.
-        refused: commands that a server refused for `detail`, which is why the session ended.
+        sent: The commands whose outcome will never be known.
+        unsent: The commands that were never sent, or were definitely not applied.
+        refused: The commands whose refusal by a server, for `reason`, ended the session.
     """
 
     why: str
@@ -157,42 +163,46 @@ SessionReport = (
     | QueriesRefused
     | SessionOver
 )
-"""There is one for each frame or batch, never one for each operation."""
+"""A report from the session to the engine. Each report covers a whole frame or batch of operations."""
 
 # -- batches -----------------------------------------------------------------------------------------------------------
 
-ENTRY_BYTES_MAX = 1 << 20  # the largest operation, and the most a batch of several holds
+# The size limit of a single operation, and of a batch of operations.
+ENTRY_BYTES_MAX = 1 << 20
 BATCH_COUNT_MAX = 1024
-"""More would gain nothing, and their results must fit a frame."""
+"""The maximum number of operations in a batch. Larger batches are no faster, and the results must fit in a frame."""
 
-BATCH_COUNT_FIRST = 16  # until the size of results is known: large ones would keep others waiting
+# The limit until the size of results is known. Many large results in one batch would delay other calls.
+BATCH_COUNT_FIRST = 16
 
-RESULTS_BYTES_AIM = 512 << 10  # where the results of earlier batches lead to expect more, batches are made smaller
-RESULT_BYTES_SMALL = RESULTS_BYTES_AIM // BATCH_COUNT_MAX  # results of this size never do
+# Batches are made smaller if earlier results suggest that a batch's results would exceed this size.
+RESULTS_BYTES_AIM = 512 << 10
+# Results up to this size never make batches smaller.
+RESULT_BYTES_SMALL = RESULTS_BYTES_AIM // BATCH_COUNT_MAX
 
 HEADER_BYTES_MAX = 64
-"""So much of a frame is not operations."""
+"""The number of bytes in a frame that are reserved for headers rather than operations."""
 
 
 def batch_bytes_max(transport: object) -> int:
-    """The most that a batch sent over this transport holds. One that does not tell its `max_frame` takes any."""
+    """Return the size limit of a batch on this transport. A transport without `max_frame` adds no limit of its own."""
     return min(ENTRY_BYTES_MAX, getattr(transport, "max_frame", MAX_FRAME) - HEADER_BYTES_MAX)
 
 
 def join_operations(operations: list[bytes]) -> bytes:
-    """The blob of a batch of operations encoded one by one; at most BATCH_COUNT_MAX of them."""
+    """Join individually encoded operations, at most `BATCH_COUNT_MAX` of them, into the payload of a batch."""
     count = len(operations)
     check(0 < count <= BATCH_COUNT_MAX, "a batch holds one operation at least, and BATCH_COUNT_MAX at most", count)
     return join_array(operations)
 
 
 def next_count_max(count_max: int, count: int, results_bytes: int) -> int:
-    """Return how many operations the next batch may hold, after `count` of them had so many bytes of results."""
+    """Return the operation limit for the next batch, given that the last `count` results took `results_bytes` bytes."""
     return max(1, min(2 * count_max, BATCH_COUNT_MAX, RESULTS_BYTES_AIM * count // max(1, results_bytes)))
 
 
 def count_that_fits(operations: list[bytes], limit: int, bytes_max: int = ENTRY_BYTES_MAX) -> int:
-    """Return how many of `operations`, at most `limit`, fit one batch of `bytes_max`: at least one."""
+    """Return how many leading `operations` fit in a batch of `bytes_max` bytes: at least one, and at most `limit`."""
     if sum(map(len, operations[:limit])) <= bytes_max:
         return min(len(operations), limit)
     size = count = 0
@@ -206,15 +216,21 @@ _split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
 class Batch(Struct, eq=False):
-    """The commands from the sequence `first` to `last`, joined as they were encoded at their calls.
+    """A batch of encoded commands that is in flight, with the sequence numbers `first` to `last`.
 
-    A batch that may have been lost is sent again, byte for byte. While any copy may still arrive, its commands may take
-    effect. If it was sent only once, and a server refused this copy, its commands can be withdrawn with certainty.
+    A batch that may have been lost is resent, byte for byte. As long as any copy may still arrive, its commands may
+    take effect. If it was sent only once, and a server refused that copy, its commands can safely be withdrawn.
 
     Attributes:
-        sent_at: for the first time.
-        copies: how often it was sent.
-        given_up: why, of one in whose place commands are sent that do nothing.
+        sent_at: When the batch was first sent.
+        send_count: How many times the batch was sent.
+        is_refused: Whether the only copy was refused, so that the batch will not be executed unless it is resent.
+        no_op_reason: Why the commands were replaced by no-ops. Empty if they were not replaced.
+        original_operations: The operations that the no-ops replaced.
+        fails_without_retry: Whether the batch's only command exceeded a limit, so that it fails instead of being
+            retried.
+        event_index: Events up to this log index must be delivered before the results.
+        partial_results: The results received so far, keyed by the first sequence number of each part.
     """
 
     first: int
@@ -223,38 +239,38 @@ class Batch(Struct, eq=False):
     tokens: list[Token]
     sent_at: float
     copies: int = 1
-    is_refused: bool = False  # its only copy was, so it will not be executed unless it is sent again
+    is_refused: bool = False
     given_up: str = ""
-    forgone: list[bytes] = []  # the operations of such a one
-    is_final: bool = False  # its one command exceeded a limit, so it fails and is not sent again
+    forgone: list[bytes] = []
+    is_final: bool = False
     index: int = 0
-    event_index: int = 0  # events up to here are shown before the results
+    event_index: int = 0
     results: list[object] | None = None
-    parts: dict[int, list[object]] = {}  # of the results, by the first command of each, until all are there
+    parts: dict[int, list[object]] = {}
 
     @property
     def received(self) -> int:
-        """Up to which command the results have come in parts, without a gap."""
+        """The highest sequence number up to which all partial results have arrived."""
         at = self.first
         while at in self.parts:
             at += len(self.parts[at])
         return at - 1
 
     def whole(self) -> list[object]:
-        """All results, once they have come in parts; until then none."""
+        """Join and return the partial results if all of them have arrived. Otherwise, return an empty list."""
         if self.received < self.last:
             return []
         parts, self.parts = self.parts, {}
         return [result for first in sorted(parts) for result in parts[first]]
 
     def send_again(self) -> bytes:
-        """The same frame."""
+        """Record that the batch is being resent, and return its frame."""
         self.copies += 1
         self.is_refused = False
         return self.frame
 
     def give_up(self, why: str) -> int:
-        """From now on send as many commands under the same numbers that do nothing. Returns how many bytes less."""
+        """Replace the commands with no-ops under the same sequence numbers. Return the number of bytes saved."""
         size = len(self.frame)
         self.forgone = self.operations()
         self.given_up = why
@@ -262,7 +278,7 @@ class Batch(Struct, eq=False):
         return size - len(self.frame)
 
     def operations(self) -> list[bytes]:
-        """The operations as they were when they were called."""
+        """Return the batch's original encoded operations, even if they were replaced by no-ops."""
         return self.forgone or [bytes(operation) for operation in _split(self.frame[HEADER_BATCH.size :])]
 
 
@@ -274,13 +290,18 @@ _ARE_FLAT = FLAT.issuperset
 def encode_operation(
     target: int, instance: int, operation_id: int, arguments: Sequence[Any], what: str, limit: int = ENTRY_BYTES_MAX
 ) -> bytes:
-    """One operation of a batch that holds at most `limit` bytes: what `encode_operations` would have made of it.
+    """Encode one operation, in the same form that `encode_operations` uses for each item of a batch.
 
-    Each operation is encoded at the call. So the caller may change the arguments afterwards, and a value that cannot be
-    sent raises at the call.
+    Each operation is encoded when it is called. The caller may therefore modify the arguments afterwards, and a value
+    that cannot be sent raises an error immediately.
 
-    Raises SerializationError for an argument MessagePack cannot express or that is nested deeper than servers take it,
-    TooLargeError for more bytes than that.
+    Args:
+        what: The name of the call, for error messages.
+        limit: The maximum size of the encoded operation, in bytes.
+
+    Raises:
+        SerializationError: If MessagePack cannot represent an argument, or it is nested more deeply than servers allow.
+        TooLargeError: If the encoded operation is larger than `limit`.
     """
     try:
         data = encode_msgpack([target, instance, operation_id, *arguments])
@@ -288,7 +309,8 @@ def encode_operation(
         raise SerializationError(f"{what}: the arguments cannot be sent: {error}") from error
     if len(data) > DEPTH_MAX and not _ARE_FLAT(map(type, arguments)) and is_deeper(data, DEPTH_MAX):
         try:
-            decode_operations(join_array([data]))  # as servers do, which refuse whatever came with it too
+            # Run the servers' check here, because a server would refuse the whole batch.
+            decode_operations(join_array([data]))
         except ProtocolError:
             raise SerializationError(
                 f"{what}: the arguments cannot be sent: they are nested deeper than {DEPTH_MAX} levels"
@@ -306,14 +328,19 @@ def encode_operation(
 
 
 class RefusedError(Exception):
-    """An error that `decode` raises when the result says that nothing was done. `reason`: what the caller gets."""
+    """Raised by a result decoder when the result means that the operation was not applied.
+
+    Attributes:
+        reason: The error that the caller of the operation receives.
+    """
 
     def __init__(self, reason: CopycatError) -> None:
         super().__init__(str(reason))
         self.reason = reason
 
 
-# What a server may answer instead of executing. A state machine's own exceptions may have these names as well.
+# The errors that a server may return instead of executing an operation. A state machine's own exceptions may have the
+# same names.
 REFUSALS: dict[str, type[UsageError]] = {
     kind.__name__: kind
     for kind in (
@@ -330,7 +357,7 @@ REFUSALS: dict[str, type[UsageError]] = {
 
 
 def resolve(outcome: Resolved) -> None:
-    """Hand every result to its future, unless it is done."""
+    """Decode each result, and set it (or its error) on the corresponding future. Skip futures that are already done."""
     for future, result in zip(outcome.tokens, outcome.results, strict=True):
         if future.done():
             continue
@@ -341,7 +368,8 @@ def resolve(outcome: Resolved) -> None:
         decode = future.decode
         try:
             future.set_result(result if decode is None else decode(result))
-        except Exception as error:  # what decodes is the program's own: it may also have cancelled the future
+        # The decoder is user code, so it may raise anything, and may even have cancelled the future.
+        except Exception as error:
             if not future.done():
                 future.set_exception(_undecodable(future.what, error, outcome.are_commands))
 
@@ -361,15 +389,16 @@ def _error_of(failure: OperationFailure, what: str, is_command: bool) -> Copycat
         return TooLargeError(message, outcome=Outcome.UNKNOWN)
     refusal = REFUSALS.get(failure.kind)
     outcome = failure.outcome
-    if outcome is Outcome.UNKNOWN:  # an earlier release answers, or wrote the log by then
+    # An older release, which records no outcome, sent the response or wrote the log entry.
+    if outcome is Outcome.UNKNOWN:
         if refusal is None and failure.kind != UNKNOWN_OPERATION:
-            outcome = Outcome.APPLIED  # no refusal has this name
+            outcome = Outcome.APPLIED  # not a refusal, so the state machine raised it
         elif not is_command:
-            outcome = Outcome.NOT_APPLIED  # whichever it is, a query changes nothing
+            outcome = Outcome.NOT_APPLIED  # a query never changes anything
     if refusal is None or outcome is Outcome.APPLIED:
         is_unknown = failure.kind == UNKNOWN_OPERATION and outcome is not Outcome.APPLIED
         return application_error(failure.kind, f"{what}: {failure.message}" if is_unknown else failure.message, outcome)
-    # Servers know what is gone by its number only.
+    # Servers know a deleted resource only by its number, so add the name of the call.
     message = f"{what}: {failure.message}" if refusal is UnknownResourceError else failure.message
     return refusal(message, outcome=outcome)
 
@@ -391,42 +420,49 @@ def _undecodable(what: str, error: Exception, is_command: bool) -> Exception:
 # -- events ------------------------------------------------------------------------------------------------------------
 
 ASK_SECONDS = 0.1
-"""How long to wait for an event that a response spoke of before asking for it: about a heartbeat."""
+"""How long to wait for an event that a response refers to, before requesting it again. About one heartbeat."""
 
 PART_SECONDS = 1.0
-"""Likewise, for the rest of a batch that has begun: on a slow link each part takes a while."""
+"""How long to wait for the next part of a partly received event batch. On a slow link, each part takes a while."""
 
 UNACKNOWLEDGED_MAX = 8192
 UNACKNOWLEDGED_BYTES_MAX = 1 << 20
-"""So many events delivered, or so much of them, call for a keep-alive at once: servers keep events until they are
-acknowledged, and bear no more than 32 MiB."""
+"""The size of unacknowledged events that triggers an immediate keep-alive, which acknowledges them.
+
+`UNACKNOWLEDGED_EVENTS_MAX` is the same limit for their number. Servers retain events until they are acknowledged, but
+at most 32 MiB of them.
+"""
 
 
 class EventInbox:
-    """The events of one session, each delivered once, in order, and before the answers that come after them.
+    """Delivers a session's events exactly once, in order, and before any response that follows them in the log.
 
-    Servers send batches. Each names the index of the batch before it. Large ones come in parts, which say how many
-    events came before. The client drops what it has delivered, and also what does not follow; for that it asks again,
-    from the last batch delivered. A response names the last event before it. The client holds the response until it has
-    delivered that event, and asks for events again if that takes longer than a heartbeat.
+    Servers send events in batches, and each frame states the index of the preceding batch. A large batch arrives in
+    parts, and each part states how many events precede it. The client drops duplicates. If it finds a gap, it drops the
+    frame and requests all events after the last delivered batch.
+
+    Each response states the index of the last event that precedes it. The client holds back the response until it has
+    delivered that event, and requests the events again if that takes longer than a heartbeat.
 
     Attributes:
-        index: the last one delivered whole.
-        shown: the last one of which anything was delivered.
-        ask_at: when to send `ask`.
+        index: The log index of the last batch that was delivered completely.
+        last_seen_index: The log index of the last batch from which any event was delivered.
+        resend_request_at: When to send the frame that `build_resend_request` returns.
     """
 
     def __init__(self) -> None:
         self.index = self.shown = 0
-        self._begun = 0  # how many events were delivered of the batch after `index`
+        # The number of events that were already delivered from the batch that follows `index`.
+        self._begun = 0
         self.ask_at = inf
         self._unacknowledged = 0
         self._unacknowledged_bytes = 0
 
     def receive(self, frame: bytes) -> list[list[Any]]:
-        """Return what is to be delivered now of an EVENTS or EVENTS_PART frame of this session, as batches.
+        """Handle an EVENTS or EVENTS_PART frame of this session, and return the event batches to deliver now.
 
-        Raises ProtocolError.
+        Raises:
+            ProtocolError: If the frame is malformed.
         """
         _, _, previous = unpack(HEADER_EVENTS, frame)
         if previous > self.index:
@@ -466,18 +502,21 @@ class EventInbox:
 
     @property
     def are_many(self) -> bool:
-        """Whether an acknowledgement, which is of whole batches, should not wait for the next keep-alive."""
+        """Whether so many events are unacknowledged that a keep-alive should be sent early to acknowledge them.
+
+        This is false in the middle of a batch, because only whole batches can be acknowledged.
+        """
         return not self._begun and (
             self._unacknowledged >= UNACKNOWLEDGED_MAX or self._unacknowledged_bytes >= UNACKNOWLEDGED_BYTES_MAX
         )
 
     def acknowledge(self) -> int:
-        """The index to acknowledge, in a keep-alive that leaves now."""
+        """Mark the delivered events as acknowledged, and return the event index to put in the outgoing keep-alive."""
         self._unacknowledged = self._unacknowledged_bytes = 0
         return self.index
 
     def wait_for(self, index: int, now: float) -> bool:
-        """Whether a response that speaks of `index` must wait; then the event is asked for in time."""
+        """Return whether the event at `index` is still missing. If so, schedule a request to resend it."""
         if index <= self.index:
             return False
         if self.ask_at == inf:
@@ -485,7 +524,7 @@ class EventInbox:
         return True
 
     def ask(self, session: int, now: float) -> bytes:
-        """The frame that asks for what follows the last event delivered."""
+        """Return the frame that asks the server to resend all events after the last delivered event."""
         self.ask_at = now + self._patience
         begun = self._begun.to_bytes(4, "little") if self._begun else b""
         return HEADER_EVENTS_AFTER.pack(Tag.EVENTS_AFTER, session, self.index) + begun
@@ -498,74 +537,87 @@ class EventInbox:
 # -- queries -----------------------------------------------------------------------------------------------------------
 
 RESULT_BYTES_LARGE = 4 << 10
-RESULT_BYTES_GUESS = 256 << 10  # after a server has said only that the results of a group are too large
+# The assumed size of each result after a server has refused a group because its results are too large.
+RESULT_BYTES_GUESS = 256 << 10
 ANSWERS_BYTES_AIM = 4 << 20
-"""While results are large, queries with about so many bytes of answers are in flight. A server drops the answers that a
-connection has no room for, so more queries would only be executed again and again."""
+"""While query results are large, the approximate limit on the total expected size of the responses in flight.
+
+A server drops responses that do not fit in the connection's buffer, so further queries would only be executed
+repeatedly.
+"""
 
 
 class QueryGroup(Struct, eq=False):
-    """Queries of one consistency level that were called one after another, and are answered together.
+    """Consecutive queries with the same consistency level, which are sent and answered together.
 
-    `sequence` is the last command called before the last of them; the first of them may see more than it must. They may
-    be too many for a frame until they are sent.
+    Until it is sent, a group may be too large for one frame.
+
+    Attributes:
+        sequence: The sequence number of the last command that was submitted before the group's last query. Earlier
+            queries in the group may therefore observe more commands than they have to.
+        blob: The joined operations. Empty until the group is sent.
+        request: The request number under which the group was last sent, or 0 before it is sent.
+        was_overtaken_by_events: Whether the group was resent only because newer events arrived before its response.
+        response: The log index, the event index and the results, once they have arrived.
     """
 
     consistency: int
     sequence: int = 0
     operations: list[bytes] = []
     tokens: list[Token] = []
-    blob: bytes = b""  # once sent
-    request: int = 0  # of the last time it was sent; 0 while it waits to be
-    is_overtaken: bool = False  # it is asked again only because events were quicker than its answer
-    answer: tuple[int, int, list[object]] | None = None  # index, event index, results
+    blob: bytes = b""
+    request: int = 0
+    is_overtaken: bool = False
+    answer: tuple[int, int, list[object]] | None = None
 
 
 class Queries:
-    """The queries of one client that were not released yet.
+    """Tracks a client's queries until their results are released to the caller.
 
-    They are sent in groups, answered in any order, and released in the order of the calls, never back in time.
+    Queries are sent in groups. Responses may arrive in any order, but are released in call order.
 
-    Two rules make a client's reads monotone. An answer is released only after those of all earlier queries. And an
-    answer from below the floor, the highest index that this client was shown, is dropped, and the query sent again.
+    Two rules make a client's reads monotonic. First, a response is released only after the responses of all earlier
+    queries. Second, a response from below the floor (the highest log index that this client has seen) is dropped, and
+    the query is resent.
 
-    The second time it is LINEARIZABLE. Otherwise the answers to a steady stream of commands could stay ahead of a
-    follower's forever; what the leader sends arrives in the order of its indices. Events are shown, too, and come from
-    the server at hand, so a steady stream of them could stay ahead of every answer. So events send a query back only
-    once: then it sees all events there were.
+    The resent query is LINEARIZABLE. Otherwise, the results of a steady stream of commands could stay ahead of a
+    follower's responses forever, whereas the leader's responses arrive in index order. Events raise the floor too, and
+    they come from the connected server, so a steady stream of events could stay ahead of every response. Events
+    therefore cause a query to be resent only once: the second attempt observes all events that had been delivered by
+    then.
 
     Args:
-        bytes_max: the most that leaves in a frame.
+        bytes_max: The maximum size of the operations in one frame.
     """
 
     def __init__(self, backoff: Backoff, bytes_max: int = ENTRY_BYTES_MAX) -> None:
         self._bytes_max = bytes_max
-        self.groups: deque[QueryGroup] = deque()  # in the order of calls
-        self._growing: QueryGroup | None = None  # the last one, until it is sent
+        self.groups: deque[QueryGroup] = deque()  # in call order
+        self._growing: QueryGroup | None = None  # the last group, until it is sent
         self.to_send: list[QueryGroup] = []
-        self._later: list[QueryGroup] = []  # servers asked to come back at `retry_at`
-        self._asked: dict[int, QueryGroup] = {}  # by request
+        self._later: list[QueryGroup] = []  # refused by a busy server; resent at `retry_at`
+        self._asked: dict[int, QueryGroup] = {}
         self.last_request = 0
         self._backoff = backoff
         self._count_max = BATCH_COUNT_FIRST
-        self.result_bytes = 0  # expected of each query
+        self.result_bytes = 0  # per query
         self.retry_at = inf
 
     @property
     def are_waiting(self) -> bool:
-        """Whether a server owes an answer."""
+        """Whether any query is in flight."""
         return bool(self._asked)
 
     def has_asked(self, request: int) -> bool:
-        """Whether an answer to this very request is still wanted."""
+        """Whether the client is still waiting for the response to the request with this number."""
         return request in self._asked
 
     def number_from(self, first: int) -> None:
-        """Requests have numbers above this one from now on."""
+        """Move future request numbers into the range that starts at `first`."""
         self.last_request = first + self.last_request % (1 << REQUEST_BITS)
 
     def add(self, operation: bytes, token: Token, consistency: int, sequence: int) -> None:
-        """A query was called after the command `sequence`."""
+        """Queue a query that must observe all commands up to the sequence number `sequence`."""
         group = self._growing
         if group is None or group.consistency != consistency:
             group = self._growing = QueryGroup(consistency)
@@ -576,7 +628,7 @@ class Queries:
         group.tokens.append(token)
 
     def take_frames(self, session: int, last_sent: int, floor: int, now: float) -> list[bytes]:
-        """The frames to send now. A query leaves only after the commands called before it."""
+        """Return the query frames to send now. A query is never sent before the commands that precede it."""
         if now >= self.retry_at:
             self.to_send += self._later
             self._later = []
@@ -584,10 +636,11 @@ class Queries:
         if not self.to_send:
             return []
         groups, self.to_send, self._growing = self.to_send, [], None
-        room = inf  # for further queries in flight
+        room = inf  # how many more queries may be in flight
         if self.result_bytes > RESULT_BYTES_LARGE:
             room = ANSWERS_BYTES_AIM / self.result_bytes - sum(len(each.tokens) for each in self._asked.values())
-            groups = list(filter(set(groups).__contains__, self.groups))  # oldest first, as they are released
+            # Send the oldest groups first, because results are released in that order.
+            groups = list(filter(set(groups).__contains__, self.groups))
         frames = []
         for group in groups:
             for part in (group,) if group.blob or group.sequence > last_sent else self._parts(group):
@@ -599,7 +652,7 @@ class Queries:
         return frames
 
     def _parts(self, group: QueryGroup) -> list[QueryGroup]:
-        """The group, cut into as many as it takes for each to fit a frame."""
+        """Split a group into as many groups as are needed for each to fit in a frame, and return them."""
         parts = [group]
         while (count := count_that_fits(group.operations, self._count_max, self._bytes_max)) < len(group.operations):
             group = self._cut(group, count)
@@ -607,7 +660,7 @@ class Queries:
         return parts
 
     def _cut(self, group: QueryGroup, count: int) -> QueryGroup:
-        """Leave so many in the group. Returns another with the rest, after it."""
+        """Move all but the first `count` queries of `group` into a new group after it, and return the new group."""
         rest = QueryGroup(group.consistency, group.sequence, group.operations[count:], group.tokens[count:])
         del group.operations[count:], group.tokens[count:]
         self.groups.insert(self.groups.index(group) + 1, rest)
@@ -616,7 +669,8 @@ class Queries:
     def _frame(self, group: QueryGroup, session: int, floor: int) -> bytes:
         if not group.blob:
             group.blob = join_operations(group.operations)
-        self.last_request += 1  # another each time, so that no answer to an earlier sending is taken for this one's
+        # Use a new number for each attempt, so that a response to an earlier attempt is ignored.
+        self.last_request += 1
         group.request = self.last_request
         self._asked[group.request] = group
         header = HEADER_QUERY.pack(
@@ -625,7 +679,11 @@ class Queries:
         return header + group.blob
 
     def answered(self, frame: bytes) -> None:
-        """An ANSWER came. Raises ProtocolError."""
+        """Store the results of an ANSWER frame in the query group that requested them.
+
+        Raises:
+            ProtocolError: If the frame is malformed or has the wrong number of results.
+        """
         _, request, index, event_index = unpack(HEADER_ANSWER, frame)
         group = self._asked.get(request)
         if group is None:
@@ -640,11 +698,14 @@ class Queries:
         self._backoff.reset()
 
     def release(self, floor: int, events: EventInbox, now: float, held_from: float = inf) -> tuple[list[Resolved], int]:
-        """Return what may be shown now, after the events that came before it, and the floor afterwards.
+        """Return the query results that can now be passed to the caller, and the new floor.
+
+        A result waits for the events that precede it.
 
         Args:
-            floor: the highest index of what was shown, events apart.
-            held_from: the first command that may be renumbered.
+            floor: The highest log index that the client has seen in a result, not counting events.
+            held_from: The first sequence number that may still be reassigned. Queries that follow that command are held
+                back.
         """
         released = []
         while self.groups and self.groups[0].answer is not None and self.groups[0].sequence < held_from:
@@ -667,7 +728,7 @@ class Queries:
         self.to_send.append(group)
 
     def refused(self, request: int, reason: Reason, detail: str, now: float) -> QueriesRefused | None:
-        """A server does not answer; None when it will be asked again."""
+        """Handle a server's refusal of a query request. Return a report, or None if the queries will be retried."""
         group = self._asked.pop(request, None)
         if group is None:
             return None
@@ -687,7 +748,7 @@ class Queries:
         return None
 
     def _split(self, group: QueryGroup) -> None:
-        """Ask again in two halves: the answers are too large together."""
+        """Resend a group as two halves, because its results are too large for one response."""
         self.result_bytes = max(self.result_bytes, RESULT_BYTES_GUESS)
         half = len(group.tokens) // 2
         self._count_max = max(1, min(self._count_max, half))
@@ -696,23 +757,23 @@ class Queries:
         self.to_send += [group, rest]
 
     def send_again(self) -> None:
-        """Everything unanswered is to be sent again: it may be lost."""
+        """Queue all unanswered queries for resending, because they may have been lost."""
         self._asked.clear()
         self.to_send = [group for group in self.groups if group.answer is None]
         self._later = []
         self.retry_at = inf
 
     def forget_sequences(self) -> None:
-        """The session ended: its commands are no longer something to wait for."""
+        """Stop queries from waiting for the commands and events of a session that has ended, and resend them."""
         for group in self.groups:
             group.sequence = 0
             if group.answer is not None:
                 index, _, results = group.answer
-                group.answer = (index, 0, results)  # its events will not come any more
+                group.answer = (index, 0, results)  # the old session's events will never arrive
         self.send_again()
 
     def renumbered(self, first: float, shift: int) -> None:
-        """Add `shift` to the numbers of the commands from `first` on, and repeat the queries that follow them."""
+        """Add `shift` to command sequence numbers from `first` on, and resend the queries that follow them."""
         for group in self.groups:
             if group.sequence >= first:
                 group.sequence += shift
@@ -720,9 +781,12 @@ class Queries:
         self.send_again()
 
     def withdrawn(self, sequences: list[int]) -> None:
-        """These commands, in order, were called but will never be sent: later ones take their numbers.
+        """Adjust the queries after commands were withdrawn, because later commands take over their sequence numbers.
 
-        Servers that wait for one of them, which was sent and taken back, are asked again.
+        A query in flight is resent if its server may be waiting for a withdrawn command.
+
+        Args:
+            sequences: The sequence numbers of the withdrawn commands, in ascending order.
         """
         for group in self.groups:
             fewer = bisect_right(sequences, group.sequence)
@@ -732,15 +796,15 @@ class Queries:
                 self.to_send.append(group)
 
     def waiting(self) -> Iterator[list[Token]]:
-        """The tokens of everything not released, in the order of calls."""
+        """Return the token list of each pending query group, in call order."""
         return (group.tokens for group in self.groups)
 
     def operations(self) -> Iterator[bytes]:
-        """Everything not released, in the order of calls."""
+        """Return the encoded operations of all pending queries, in call order."""
         return (operation for group in self.groups for operation in group.operations)
 
     def drop(self, is_done: Callable[[Token], bool]) -> None:
-        """Forget groups whose queries are all done, so that later ones need not wait for their answers."""
+        """Drop the groups whose tokens are all done, so that later groups need not wait for their responses."""
         gone = [group for group in self.groups if all(map(is_done, group.tokens))]
         for group in gone:
             self.groups.remove(group)
@@ -752,7 +816,7 @@ class Queries:
                     waiting.remove(group)
 
     def take_all(self) -> list[Token]:
-        """Forget every query; returns their tokens."""
+        """Remove all pending queries, and return their tokens."""
         tokens = [token for group in self.groups for token in group.tokens]
         self.groups.clear()
         self._growing = None
@@ -760,18 +824,21 @@ class Queries:
         return tokens
 
 
-# -- loans -------------------------------------------------------------------------------------------------------------
+# -- direct mode -------------------------------------------------------------------------------------------------------
 
-_BATCH, _RESULTS, _QUERY, _ANSWER = map(int, (Tag.BATCH, Tag.RESULTS, Tag.QUERY, Tag.ANSWER))  # looked up once
+_BATCH, _RESULTS, _QUERY, _ANSWER = map(int, (Tag.BATCH, Tag.RESULTS, Tag.QUERY, Tag.ANSWER))  # enum lookups are slow
 
 
 class LentSession(Struct):
-    """The numbers of a session with which a thread makes one call after the other, as long as each is simply answered.
+    """The session counters that a thread needs to make calls directly on the socket, bypassing the event loop.
+
+    It supports one call at a time, and only calls that get an ordinary response.
 
     Attributes:
-        sequence: of the last command and the last query that were.
-        request: of the last command and the last query that were.
-        event_index: of the last event delivered.
+        sequence: The sequence number of the last answered command.
+        request: The request number of the last answered query.
+        floor: The highest log index that the client has seen.
+        event_index: The log index of the last delivered event.
     """
 
     id: int
@@ -781,7 +848,7 @@ class LentSession(Struct):
     event_index: int
 
     def frame(self, operation: bytes, consistency: int | None) -> bytes:
-        """The frame that the session would send for this command, or for a query with its `consistency`."""
+        """Return the frame that `ClientSession` would send for this operation. `consistency` is None for a command."""
         if consistency is None:
             header = HEADER_BATCH.pack(_BATCH, self.id, self.sequence + 1, self.sequence, 1)
         else:
@@ -789,9 +856,10 @@ class LentSession(Struct):
         return header + join_array([operation])
 
     def results(self, frame: bytes, consistency: int | None) -> list[Any] | None:
-        """The result of that call, in a list, if the session would show it as soon as this frame has come.
+        """If `frame` is the response to the current call, advance the counters and return the result in a list.
 
-        Otherwise None, and nothing is changed: the frame is for the session.
+        Return None, and change nothing, for any other frame or if the result cannot be released immediately.
+        `ClientSession` must then handle the frame.
         """
         try:
             if consistency is None:
@@ -815,5 +883,5 @@ class LentSession(Struct):
         return results
 
     def before(self, sequence: int, request: int) -> "LentSession":
-        """The same, before a call that is to count as unanswered."""
+        """Return a copy whose counters are set back to the given values, so that the last call counts as unanswered."""
         return LentSession(self.id, sequence, request, self.floor, self.event_index)

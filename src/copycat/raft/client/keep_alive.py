@@ -1,33 +1,35 @@
-"""The times of a session: when it needs a keep-alive, and until when it certainly lives.
+"""Tracks when a session needs a keep-alive, and until when it is guaranteed to be alive.
 
-A command keeps its session alive like a keep-alive does, so only quiet sessions need keep-alives. Both count
-from the moment when the client *sent* them. The leader received them later, so the session cannot have expired
-before its timeout has passed since then. Only a keep-alive acknowledges events: if there are some, commands do
-not delay it.
+A command renews its session just as a keep-alive does, so only idle sessions need keep-alives. Both count from the time
+at which the client *sent* them. The leader received them later, so the session cannot expire until one session timeout
+after that time. Only keep-alives acknowledge events, so commands do not postpone a keep-alive while events are
+unacknowledged.
 
-A client that is cut off does not learn that its session expired. So it counts for itself, with a margin for
-clocks of different speed.
+A partitioned client is not notified that its session has expired. It therefore tracks the deadline itself, with a
+margin for clock drift.
 """
 
 from math import inf
 
 KEEP_ALIVES_PER_TIMEOUT = 3
 LOST_SHARE = 0.95
-"""The share of the timeout after which a session counts as lost: the rest is for clocks that differ in speed, and for
-holders, which must leave before the next is let in."""
+"""The fraction of the session timeout after which the client considers its session lost.
+
+The remainder allows for clock drift, and gives lock holders time to stop before the lock is granted to another client.
+"""
 
 
 class KeepAlive:
-    """The times of one session: when it needs a keep-alive, and until when it certainly lives, by the client's clock.
+    """Tracks, on the client's clock, when a session needs a keep-alive and until when it is guaranteed to be alive.
 
     Args:
-        timeout: the session's.
+        timeout: The session timeout, in seconds.
 
     Attributes:
-        confirmed_at: when the newest frame of this client that is known to have reached the cluster was sent.
-        events_since: when the oldest event came that is not acknowledged; infinity for none.
-        due: when the next keep-alive is to be sent.
-        lost_at: when the session must be counted as lost unless something is confirmed before.
+        confirmed_at: The send time of the newest frame that is known to have reached the cluster.
+        oldest_unacked_event_at: When the oldest unacknowledged event arrived, or infinity if there is none.
+        next_send_at: When the next keep-alive is due.
+        lost_at: When the session must be considered lost, unless another frame is confirmed first.
     """
 
     __slots__ = (
@@ -40,21 +42,21 @@ class KeepAlive:
         self.sent_at = self.confirmed_at = -inf
         self.events_since = inf
         self.due = self.lost_at = -inf
-        self.is_waiting = False  # for the answer to one
+        self.is_waiting = False
 
     def events_wait(self, now: float) -> None:
-        """Events came, which the next keep-alive is to acknowledge."""
+        """Record that events have arrived, which the next keep-alive must acknowledge."""
         if now < self.events_since:
             self.events_since = now
             self._work_out()
 
     def granted(self, timeout: float) -> None:
-        """The cluster gave the session so long."""
+        """Use the session timeout, in seconds, that the cluster granted."""
         self._set_timeout(timeout)
         self._work_out()
 
     def sent(self, now: float) -> int:
-        """A keep-alive leaves; returns its stamp, which the answer repeats."""
+        """Record that a keep-alive is being sent, and return its timestamp, which the response will echo."""
         self.sent_at = now
         self.events_since = inf
         self.is_waiting = True
@@ -62,15 +64,18 @@ class KeepAlive:
         return max(0, int(now * 1e6))
 
     def kept(self, stamp: int) -> None:
-        """An answer came, to the keep-alive with this stamp or a later one. 0: to none of this leader's."""
+        """Record a keep-alive response, which confirms that the keep-alive with timestamp `stamp` reached the cluster.
+
+        A timestamp of 0 means that the current leader has not received any keep-alive yet.
+        """
         self.is_waiting = False
         self.confirm(min(stamp / 1e6, self.sent_at))
 
     def confirm(self, sent_at: float) -> None:
-        """Something that was sent then has reached the cluster."""
+        """Record that a frame that was sent at `sent_at` has reached the cluster."""
         if sent_at > self.confirmed_at:
             self.confirmed_at = sent_at
-            if self.events_since == inf and sent_at > self.sent_at:  # as for nearly every command
+            if self.events_since == inf and sent_at > self.sent_at:  # the common case
                 self.due = sent_at + self._interval
                 self.lost_at = sent_at + self._lost_after
             else:

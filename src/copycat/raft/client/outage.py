@@ -1,11 +1,11 @@
 """Decides when calls with a `FailFast` timeout fail.
 
-There is one rule. Such a call fails when an outage has lasted for its patience. An outage is a time in which the
-cluster is unreachable, is silent although it owes an answer, or refuses the command behind which all calls wait. All
-calls of a client count from the same start, so a web request that makes many calls waits only once.
+Such a call fails when an outage has lasted for `FailFast.patience` seconds. An outage is a period in which the cluster
+is unreachable, does not respond to pending requests, or refuses the command that all other calls are queued behind. All
+calls of a client measure from the start of the same outage, so a web request that makes many calls waits only once.
 
-A server that is only busy is not silent: it sends results of other calls, moves the bytes of a large frame, or answers
-the keep-alive that is sent halfway through the patience.
+A server that is merely busy does not count as unresponsive, as long as it sends the results of other calls, transfers
+the bytes of a large frame, or responds to the keep-alive that is sent halfway through the waiting time.
 """
 
 from asyncio import Future
@@ -20,13 +20,12 @@ from copycat.raft.client.session import ClientSession
 
 
 class OutageDetector:
-    """Knows since when the cluster of one client has an outage. Times are seconds on the clock of the event loop.
-
-    Args: session: The session of the client.
+    """Tracks how long a client's cluster has been unavailable. Times are in seconds, on the event loop's clock.
 
     Args:
-        connector: Has its connection.
-        away_since: Returns since when the client has had no leader; infinity while it has one.
+        session: The client's session.
+        connector: The owner of the client's connection.
+        unreachable_since: Returns the time since which the client has had no leader, or infinity while it has one.
     """
 
     __slots__ = (
@@ -39,26 +38,33 @@ class OutageDetector:
         self._connector = connector
         self._away_since = away_since
         self._heard_at = -inf
-        self._waiting_since = inf  # the start of the oldest call that has waited since `_heard_at`
+        # The start time of the oldest call that has been waiting since `_last_activity_at`.
+        self._waiting_since = inf
         self._probed_at = -inf
-        self._flow = Carried()  # at the last look
-        self._refused: Future[Any] | None = None  # a command that waits for room, ahead of all other calls
+        self._flow = Carried()
+        # A refused command that is waiting for capacity, and blocks all other calls.
+        self._refused: Future[Any] | None = None
         self._refused_at = -inf
 
     def hear(self, now: float) -> None:
-        """Note that a server which serves the session has sent something."""
+        """Record that the server to which the session is bound has sent data."""
         self._heard_at = now
         self._waiting_since = inf
 
     def note_refusal(self, now: float) -> None:
-        """Note that the leader had no room for the oldest command."""
+        """Record that the leader refused the oldest command for lack of disk space or memory."""
         oldest = next(chain(chain.from_iterable(self._session.sent()), self._session.unsent), None)
         if oldest is not self._refused:
             self._refused = oldest
             self._refused_at = now
 
     def check(self, patience: float, began: float, now: float) -> float:
-        """Return when to check again on a call that has waited since `began`. If that is not after `now`, it fails."""
+        """Return when a fail-fast call should next be checked. A time that is not after `now` means that it must fail.
+
+        Args:
+            patience: How many seconds of outage the call tolerates.
+            started_at: When the call started to wait.
+        """
         self._waiting_since = min(self._waiting_since, began)
         due = self._check_silence(patience, now)
         return min(due, self._refused_at + patience) if self._is_refusing else due
@@ -80,7 +86,7 @@ class OutageDetector:
                 if self._flow.goes_on(before):
                     self.hear(now)
                     return now + patience / 2
-        # If this process stood still, the probe left late. The server still gets half of the patience to answer it.
+        # If this process was paused, the probe was sent late. The server still gets half of `patience` to respond.
         return max(since + patience, self._probed_at + patience / 2)
 
     @property
@@ -92,7 +98,7 @@ class OutageDetector:
         return self._refused is not None and not self._refused.done() and self._session.is_bound
 
     def cause(self, now: float) -> str:
-        """Describe why a call has failed, for people."""
+        """Return a human-readable explanation of why a fail-fast call failed."""
         if self._is_refusing:
             return f"an earlier command waits for room: {self._session.obstacle}"
         state = self._connector.describe()

@@ -1,21 +1,22 @@
-"""A client's session, without any I/O: what to send, and what became of it.
+"""The protocol state of a client session. This module does no I/O.
 
-Commands get consecutive sequence numbers when they are put into a batch. The session keeps the batch, byte for byte,
-until it is answered, and sends it again whenever it may have been lost. The servers execute each sequence number once,
-so sending too often is harmless, and only sending too little does damage. Hence one rule for all trouble: at every
-notice of a leader, everything unanswered is sent again, oldest first, after a keep-alive that ties the session to the
-connection.
+Commands get consecutive sequence numbers when they are put into a batch. The session retains the encoded batch until
+its results arrive, and resends it whenever it may have been lost. The servers execute each sequence number once, so
+resending is always harmless. One rule therefore covers all failures: after every leader notice, the session sends a
+keep-alive, which binds it to the connection, and then resends all unanswered requests, oldest first.
 
-A command that is in no batch yet has no number and was never sent, so it can be withdrawn with certainty. A leader
-without space refuses commands until it has some. A refused batch counts as unsent again once no copy of it can take
-effect: at once if it was sent only once, and otherwise when no-ops have been executed under its sequence numbers.
+A command that is not in a batch yet has no sequence number and was never sent, so it can safely be withdrawn. A leader
+that is out of space refuses commands until it has space again. A refused batch counts as unsent again once no copy of
+it can take effect: immediately if it was sent only once, and otherwise after no-ops have been executed under its
+sequence numbers.
 
-A session that may have expired is `suspect`: commands are held back until a keep-alive confirms it. If it has ended,
-those that were called since the suspicion began move to the next session. They were never sent, so that is safe.
+A session that may have expired is "suspect": it holds back commands until a keep-alive confirms that it is alive. If it
+has ended, the commands that were submitted since it became suspect move to the next session. That is safe because they
+were never sent.
 
-Drive the session with `command` and `query`, `receive` for each frame, and `suspend` when the connection is lost. After
-any of these, send what `take_frames` returns, and call it again at `due`. Times are seconds on any clock that never
-goes back.
+To drive the session, call `add_command` and `add_query` for new calls, `receive` for each incoming frame, and `suspend`
+when the connection is lost. After any of these, send the frames that `take_frames` returns, and call it again at
+`next_send_at`. Times are in seconds, on any monotonic clock.
 
 Source: protocol §3.7, §5, §5.6.
 """
@@ -82,28 +83,35 @@ from copycat.util.waiting import Backoff
 
 NONCE_BYTES = 16
 IN_FLIGHT_BYTES_MAX = 16 << 20
-"""A server takes no more frames at once than fit its buffers: beyond this, batches wait for earlier answers."""
+"""The limit on the total size of unanswered batches, so that they fit in the server's buffers.
 
-STAMP_SECONDS = 2e-6  # the stamp of a keep-alive is rounded down by less than this
-PATIENT_SECONDS = 1.0  # sessions with a shorter timeout cannot wait
+Further batches wait until earlier ones are answered.
+"""
+
+# The timestamp in a keep-alive is rounded down by less than this.
+STAMP_SECONDS = 2e-6
+# A session with a shorter timeout never defers a keep-alive.
+PATIENT_SECONDS = 1.0
 
 UNKNOWN_SESSION = "the servers do not know it: it expired while they did not hear this client, or is another user's"
 
 RETRY_SECONDS_MIN, RETRY_SECONDS_MAX = 0.01, 0.5  # a busy server catches up within a few fsyncs
 
-_BATCH = int(Tag.BATCH)  # looked up once, for every batch
+# Cached, because it is needed for every batch and enum lookups are slow.
+_BATCH = int(Tag.BATCH)
 
 
 class ClientSession:
-    """One client's session, and the next one after it is lost.
+    """The protocol state of a client's session. If the session is lost, the same object registers a new one.
 
     Args:
-        timeout_ms: what to ask the servers for.
-        random: for jitter.
-        nonces: gives so many bytes that no other client has; servers take two with one nonce for one client, so it is
-            not drawn from `random`, which may be seeded alike.
-        bytes_max: the most a batch holds.
-        name: what to call the sessions, for people.
+        timeout_ms: The session timeout to request from the servers.
+        random: The source of jitter for retry delays.
+        nonces: Returns the given number of bytes, unique to this client. Servers treat two registrations with the same
+            nonce as the same client, so nonces are not drawn from `random`, which may have the same seed in several
+            clients.
+        bytes_max: The maximum size of the operations in one batch.
+        name: A human-readable name for this client's sessions.
     """
 
     __slots__ = (
@@ -124,52 +132,67 @@ class ClientSession:
         name: str = "",
     ) -> None:
         self.id = 0  # 0 while there is no session
-        self._floor = 0  # the highest index of a result or an answer that was shown, also by earlier sessions
-        self.ack = 0  # results of all sequences up to here have been received
+        # The highest log index of any result that the caller has seen, including those of earlier sessions.
+        self._floor = 0
+        # The results of all commands up to this sequence number have been received.
+        self.ack = 0
         self.last_sent = 0
         self.notice = LeaderNotice(0, "", {})
-        self.is_ready = False  # this connection's server knows a leader
-        self.is_bound = False  # and has confirmed the session
-        self.is_leaving = False  # nothing unsent leaves any more
-        self.is_lent = False  # nothing may be called or sent before `take_back`
-        self.is_suspect = False  # no command is sent until a keep-alive confirms the session
-        self.before_commands: Callable[[], object] = int  # may call `suspect`; once for those that leave together
+        # Whether the connected server knows a leader.
+        self.is_ready = False
+        # Whether the server has confirmed the session on the current connection.
+        self.is_bound = False
+        # Once this is true, unsent commands are no longer sent.
+        self.is_leaving = False
+        # While this is true, nothing may be submitted or sent. `leave_direct_mode` resets it.
+        self.is_lent = False
+        # While this is true, commands are held back until a keep-alive confirms the session.
+        self.is_suspect = False
+        # A hook that runs once before each group of commands that are sent together. It may call `mark_suspect`.
+        self.before_commands: Callable[[], object] = int
         self._suspected_at = inf
         self._moves_commands = False
-        self._movable = 0  # so many of the unsent commands, at their end, move to the next session
-        self.obstacle = ""  # why a leader refused commands, until one is executed
-        self.gives_way: Callable[[Token], bool] = lambda _: False  # whether a command stops waiting for disk space
+        # The number of commands, at the end of the unsent ones, that move to the next session if this session ends.
+        self._movable = 0
+        # The reason why the leader refused commands. It is cleared when a command is executed.
+        self.obstacle = ""
+        # A hook that decides whether a refused command should stop waiting for disk space.
+        self.gives_way: Callable[[Token], bool] = lambda _: False
         self.queries = Queries(Backoff(RETRY_SECONDS_MIN, RETRY_SECONDS_MAX, random=random), bytes_max)
         self.keep_alive = KeepAlive(timeout_ms / 1000)
         self.events = EventInbox()
-        self._is_awaited = False  # the newest keep-alive, by a server with more events to send
+        # Whether a server is waiting for the newest keep-alive before it sends more events.
+        self._is_awaited = False
         self._new_nonce = nonces
         self._nonce = nonces(NONCE_BYTES)
-        self._registering_at = inf  # when it was sent first
+        # When the registration was first sent.
+        self._registering_at = inf
         self._secret = b""
         self._timeout_ms = timeout_ms
         self._name = name.encode()
         self._bytes_max = bytes_max
         self._in_flight: deque[Batch] = deque()
         self._in_flight_bytes = 0
-        self._skipped: list[Batch] = []  # replaced by no-ops; they wait for the outcome of those in flight
+        # Batches whose commands were replaced by no-ops. They wait for the outcome of the batches in flight.
+        self._skipped: list[Batch] = []
         self._count_max = BATCH_COUNT_FIRST
-        self._operations: list[bytes] = []  # called and not sent, with their tokens
+        self._operations: list[bytes] = []
         self._tokens: list[Token] = []
         self._outbox: list[bytes] = []
-        self._resend_from = 0  # the sequence a server last wanted, until it is answered
+        # The sequence number that a server last asked for, until that command is answered.
+        self._resend_from = 0
         self._retry_at = inf
         self._backoff = Backoff(RETRY_SECONDS_MIN, RETRY_SECONDS_MAX, random=random)
 
     @property
     def floor(self) -> int:
-        """The highest index that was shown to this client, by a result, an answer or an event."""
+        """The highest log index that this client has seen in a command result, a query result or an event."""
         return max(self._floor, self.events.shown)
 
-    # -- what is called ------------------------------------------------------------------------------------------------
+    # -- submitting calls ----------------------------------------------------------------------------------------------
 
     def command(self, operation: bytes, token: Token) -> None:
-        """A command was called; `token` comes back with its result."""
+        """Queue a command for sending. `token` is returned with the command's result."""
         if not (self._operations and self.is_ready) or self.obstacle:
             self.before_commands()
         self._operations.append(operation)
@@ -178,13 +201,15 @@ class ClientSession:
             self._movable += 1
 
     def query(self, operation: bytes, token: Token, consistency: int) -> None:
-        """A query was called; `token` comes back with its result."""
+        """Queue a query for sending. `token` is returned with the query's result."""
         self.queries.add(operation, token, consistency, self.last_sent + len(self._tokens))
 
     def suspect(self, now: float, *, moves_commands: bool) -> None:
-        """Hold back commands until a keep-alive, which is sent now, confirms the session.
+        """Send a keep-alive now, and hold back commands until its response confirms that the session is alive.
 
-        With `moves_commands`, those that are called from now on move to the next session if this one ends.
+        Args:
+            moves_commands: Whether commands that are submitted from now on move to the next session if this session has
+                ended.
         """
         self.is_suspect = True
         self._suspected_at = now
@@ -198,15 +223,15 @@ class ClientSession:
         self._movable = 0
 
     def leave(self) -> None:
-        """End the session in order, after everything sent so far. Nothing unsent leaves any more."""
+        """Close the session cleanly, after the commands that were already sent. Unsent commands are never sent."""
         self.is_leaving = True
         if self.is_ready and self.id:
             self._outbox.append(self.farewell())
 
-    # -- what to send --------------------------------------------------------------------------------------------------
+    # -- sending -------------------------------------------------------------------------------------------------------
 
     def take_frames(self, now: float) -> list[bytes]:
-        """The frames to send now, in order, on the connection last heard from."""
+        """Return the frames to send now, in order, on the connection that delivered the last frame."""
         if not self.is_ready:
             return []
         if now >= self._retry_at or (self.obstacle and self._is_giving_way):
@@ -228,14 +253,18 @@ class ClientSession:
 
     @property
     def _is_giving_way(self) -> bool:
-        """Whether the next command would stop waiting if it were refused now. Later calls need not wait for a retry."""
+        """Whether the next unsent command would stop waiting for disk space if it were refused now.
+
+        If so, the calls behind it need not wait for the retry delay.
+        """
         return bool(self._tokens) and not self._in_flight and self.gives_way(self._tokens[0])
 
     def take_keep_alive(self, now: float) -> list[bytes]:
-        """A keep-alive if it is time for one: it leaves also when there is no room for anything else.
+        """Return a keep-alive frame if one is due. Keep-alives are sent even if the connection's send buffer is full.
 
-        A session that is refused commands registers again with it. If it began before the cluster was upgraded, it
-        learns at once from then on which commands find no room, and does not wait for them with all others.
+        While the leader refuses commands, the registration frame is resent with the keep-alive. That updates a session
+        that started before the cluster was upgraded: from then on, the leader reports immediately which commands it has
+        no capacity for, so that all other calls need not wait with them.
         """
         is_asked_for = self.is_ready and self.events.are_many and not self.keep_alive.is_waiting
         if not is_asked_for and now < self.keep_alive_due:
@@ -244,7 +273,7 @@ class ClientSession:
 
     @property
     def due(self) -> float:
-        """The time at which `take_frames` will have something to send even if nothing happens; infinity for never."""
+        """The time at which `take_frames` must next be called if nothing else happens, or infinity for never."""
         if not self.is_ready:
             return inf
         if not self.id:
@@ -253,23 +282,23 @@ class ClientSession:
 
     @property
     def keep_alive_due(self) -> float:
-        """The time at which `take_keep_alive` will have one; infinity for never."""
+        """The time at which the next keep-alive is due, or infinity if no keep-alive can be sent."""
         return self.keep_alive.due if self.is_ready and self.id else inf
 
     @property
     def has_calls(self) -> bool:
-        """Whether anything was called that has not been sent."""
+        """Whether any commands, queries or other frames are waiting to be sent."""
         return bool(self._operations or self.queries.to_send or self._outbox)
 
     @property
     def is_patient(self) -> bool:
-        """Whether a keep-alive may wait for a moment."""
+        """Whether a keep-alive may be delayed briefly, so that it can share a frame with those of other clients."""
         is_urgent = self._is_awaited or self.is_suspect
         return self.is_bound and not is_urgent and self.keep_alive.timeout >= PATIENT_SECONDS
 
     @property
     def is_waiting(self) -> bool:
-        """Whether a server owes an answer, be it who leads."""
+        """Whether the session is waiting for any response from a server, including a leader notice."""
         return (
             bool(self._in_flight)
             or not self.is_ready
@@ -281,18 +310,22 @@ class ClientSession:
 
     @property
     def is_owed_results(self) -> bool:
-        """Whether a server owes the results of commands, and did not ask for patience."""
+        """Whether commands are in flight and the server has not asked the client to back off."""
         return bool(self._in_flight) and self._retry_at == inf
 
     def take_commands(self, now: float) -> list[bytes]:
-        """The batches to send now, in order, as long as no server has asked for patience."""
+        """Pack unsent commands into batches, and return their frames in order.
+
+        Do not call this while the session is backing off at a server's request.
+        """
         frames: list[bytes] = []
         while self._operations and self._in_flight_bytes < IN_FLIGHT_BYTES_MAX:
             operations = self._operations
             tokens = self._tokens
             first = self.last_sent + 1
             room = min(self.ack + SESSION_WINDOW - self.last_sent, self._count_max)
-            if self.obstacle:  # one command tries whether the leader still refuses
+            # Probe with a single command to find out whether the leader still refuses commands.
+            if self.obstacle:
                 room = min(room, 0 if self._in_flight else 1)
             if room <= 0:
                 break
@@ -325,18 +358,22 @@ class ClientSession:
         return HEADER_UNREGISTER.pack(Tag.UNREGISTER, self.id, self._secret)
 
     def _retry(self, now: float) -> None:
-        """The pause a server asked for is over."""
+        """Resend the registration or the unanswered batches, now that the backoff delay is over."""
         self._retry_at = inf
         if not self.id:
             self._outbox.append(self._register())
         elif (batch := self._batch_at(self._resend_from)) is not None:
-            if batch.parts:  # the server is to send the others, and learns from this which have come
+            # Some of the results have arrived. The keep-alive acknowledges them, so that the server sends the rest.
+            if batch.parts:
                 self._outbox.append(self._keep_alive(now))
             self._send_batches_again()
 
     def _send_batches_again(self) -> None:
-        """Send each batch again once, also if some wait to leave already. They come after the keep-alive that ties the
-        session to its connection, without which a leader accepts none, and before the frame that ends the session."""
+        """Queue exactly one copy of each unanswered batch, replacing any copies that are already in the outbox.
+
+        The batches go after the keep-alive, because a leader accepts batches only from a session that is bound to its
+        connection. They go before the close-session frame.
+        """
         last = [frame for frame in self._outbox if frame[0] == Tag.UNREGISTER]
         first = [frame for frame in self._outbox if frame[0] not in (Tag.BATCH, Tag.UNREGISTER)]
         self._outbox = [*first, *(batch.send_again() for batch in self._in_flight if batch.results is None), *last]
@@ -353,15 +390,19 @@ class ClientSession:
             self._outbox.append(self.farewell())
         self.queries.send_again()
 
-    # -- what comes ----------------------------------------------------------------------------------------------------
+    # -- receiving -----------------------------------------------------------------------------------------------------
 
     def suspend(self) -> None:
-        """The connection is lost, or its server knows no leader: nothing can be sent until one is named."""
+        """Stop sending until the next leader notice, because the connection is lost or its server knows no leader."""
         self.is_ready = self.is_bound = self.keep_alive.is_waiting = False
         self._outbox = []
 
     def receive(self, frame: bytes, now: float) -> list[SessionReport]:
-        """A server's frame. Raises ProtocolError for one that no server sends to a client."""
+        """Handle a frame from a server, and return the resulting reports.
+
+        Raises:
+            ProtocolError: If the frame is not one that servers send to clients.
+        """
         handler = HANDLERS.get(frame[0] if frame else 0)
         if handler is None:
             raise ProtocolError(f"a server sent a frame with tag {frame[:1].hex() or 'none'}, unknown to clients")
@@ -412,7 +453,7 @@ class ClientSession:
         if batch is None or batch.first != first or session != self.id:
             batch = self._batch_at(first) if session == self.id else None
         if batch is None:
-            return []  # an answer repeated because its batch was sent again
+            return []  # a duplicate response to a batch that was resent
         results = decode_results(frame[HEADER_RESULTS.size :])
         if first != batch.first or not count == len(results) == len(batch.tokens):
             self._add_part(batch, first, count, results)
@@ -425,16 +466,20 @@ class ClientSession:
             return []
         batch.results = results
         if batch.given_up and not all(map(_has_not_happened, results)):
-            batch.given_up = ""  # an earlier copy was let in, by another leader
+            batch.given_up = ""  # another leader accepted an earlier copy
         if self._count_max < BATCH_COUNT_MAX or len(frame) > count * RESULT_BYTES_SMALL:
             self._count_max = next_count_max(self._count_max, count, len(frame))
         if results[-1].__class__ is OperationFailure and results[-1].kind in (RESULT_TOO_LARGE, RESULTS_TOO_LARGE):
-            self._count_max = max(1, min(self._count_max, count // 2))  # fewer may fit
+            self._count_max = max(1, min(self._count_max, count // 2))  # the results of a smaller batch may fit
         self.is_bound = True
         return self._release(now)
 
     def _add_part(self, batch: Batch, first: int, count: int, part: list[object]) -> None:
-        """Some results of a batch have come, and servers need not keep them. Raises ProtocolError."""
+        """Store some of a batch's results, and acknowledge them if possible so that the servers can discard them.
+
+        Raises:
+            ProtocolError: If the results do not match the batch.
+        """
         if not (0 < count == len(part) and first + count - 1 <= batch.last):
             raise ProtocolError(
                 f"{len(batch.tokens)} commands were answered with {len(part)} results from {first - batch.first + 1} on"
@@ -448,9 +493,10 @@ class ClientSession:
         return next((batch for batch in self._in_flight if batch.first <= sequence <= batch.last), None)
 
     def _release(self, now: float) -> list[SessionReport]:
-        """Results are shown in order, even when an answer was lost on the way and a later one was not.
+        """Return the reports of completed batches, in the order in which the batches were sent.
 
-        Each waits for the events that came before it (protocol §6).
+        A batch waits for all earlier batches, whose responses may have been lost, and for the events that precede its
+        results (protocol §6).
         """
         released: list[SessionReport] = []
         in_flight = self._in_flight
@@ -471,10 +517,12 @@ class ClientSession:
                 else:
                     self._skipped.append(batch)
                 continue
-            if self._skipped:  # they cannot be executed in the order of calls any more
+            # A later command was executed, so the skipped commands can no longer run in call order and must fail.
+            if self._skipped:
                 released += map(_given_up, self._skipped)
                 self._skipped = []
-            if not (obstacle and in_flight and in_flight[-1].given_up):  # else new commands would overtake it
+            # Keep the refusal while a no-op batch is in flight, or new commands would overtake the skipped ones.
+            if not (obstacle and in_flight and in_flight[-1].given_up):
                 self.obstacle = ""
             released.append(Resolved(batch.tokens, results, True, batch.index))
         if released:
@@ -485,7 +533,7 @@ class ClientSession:
         return released
 
     def _requeue_skipped(self) -> None:
-        """Count skipped commands as unsent, once it is certain that no later command was executed."""
+        """Requeue the commands that were replaced by no-ops, once it is certain that no later command was executed."""
         if self._skipped and not self._in_flight:
             skipped, self._skipped = self._skipped, []
             self.queries.renumbered(skipped[0].first, self.last_sent + 1 - skipped[0].first)
@@ -515,17 +563,21 @@ class ClientSession:
             self._resend_from = sequence
             self._send_batches_again()
         elif self._retry_at == inf:
-            # Every batch after a rejected one is rejected, too: only the first answer may cause a sending at once.
+            # Every batch after a rejected batch is rejected too, so only the first rejection may trigger an immediate
+            # resend.
             self._resend_from = sequence
             self._retry_at = now + self._backoff.next_delay()
         return []
 
     def _put_back(self, first: int, why: str, now: float, *, may_wait: bool) -> None:
-        """This batch was refused. If that was its only copy, it is as if it had never left; likewise those after it,
-        when each has been refused, because the numbers of commands have no gap.
+        """Return the commands of a refused batch to the unsent queue, as soon as that is safe.
 
-        Otherwise another copy may still be executed. No-ops, which a leader accepts, are then sent under the numbers of
-        all batches in flight. Whichever is executed first counts.
+        A batch that was sent only once can be treated as never sent. Because sequence numbers must have no gaps, it is
+        requeued only when all later batches have been refused too.
+
+        If the batch was sent several times, another copy may still be executed. The session then sends no-ops, which a
+        leader always accepts, under the sequence numbers of all batches in flight. Either the original or the no-op is
+        executed, whichever comes first.
         """
         self.obstacle = why
         refused = self._batch_at(first)
@@ -534,9 +586,10 @@ class ClientSession:
         else:
             self._resend_from = first
             unanswered = [batch for batch in self._in_flight if batch.results is None]
-            if unanswered and unanswered[0] is refused:  # later ones are refused for its sake, whatever they hold
+            # Act only on the oldest batch. Later batches are refused because of it, regardless of their contents.
+            if unanswered and unanswered[0] is refused:
                 self._in_flight_bytes -= sum(batch.give_up(why) for batch in unanswered)
-                # Another attempt could be sent twice again, without end, if each refusal takes long.
+                # Do not retry such a command: if refusals are slow, every retry could again be sent twice, forever.
                 unanswered[0].is_final = not may_wait and len(unanswered[0].tokens) == 1
         while self._in_flight and self._in_flight[-1].is_refused:
             batch = self._in_flight.pop()
@@ -548,13 +601,16 @@ class ClientSession:
             self._retry_at = now + self._backoff.next_delay()
 
     def _is_given_up(self, first: int) -> bool:
-        """Whether a batch was, so that what becomes of its earlier copies is of no importance."""
+        """Whether the batch with this sequence number now contains no-ops, so that its old copies are irrelevant."""
         batch = self._batch_at(first)
         return batch is not None and bool(batch.given_up)
 
     def _on_no_room(self, first: int, why: str, now: float, *, may_wait: bool) -> list[SessionReport]:
-        """Handle a batch that found no room. Unless its first command waits for disk space, a later one may free some:
-        so a command that was alone fails, and several are sent one by one, without a pause."""
+        """Handle a batch that the leader refused for lack of disk space or memory.
+
+        The first command may keep waiting for disk space. Otherwise, later commands get a chance, because they may free
+        some space: a batch of one command fails, and a larger batch is resent one command at a time, without delay.
+        """
         was_alone = len(self._in_flight) == 1 and self.last_sent == first and not self._skipped
         self._put_back(first, why, now, may_wait=may_wait)
         if self._in_flight or (may_wait and not self._is_giving_way):
@@ -595,7 +651,8 @@ class ClientSession:
             why = End(number).name.lower()
         except ValueError:
             raise ProtocolError(f"a session ended for reason {number}, which is unknown") from None
-        told = frame[HEADER_ENDED.size :].decode("utf-8", "replace")  # by servers from 0.9 on, where they know
+        # Since release 0.9, servers append an explanation if they have one.
+        told = frame[HEADER_ENDED.size :].decode("utf-8", "replace")
         return self.end(told or (UNKNOWN_SESSION if number == End.UNKNOWN else why))
 
     def _on_answer(self, frame: bytes, now: float) -> list[SessionReport]:
@@ -608,7 +665,7 @@ class ClientSession:
         return released
 
     def _first_given_up(self) -> float:
-        """Return the first sequence number that a no-op may take, or has taken; infinity for none."""
+        """Return the lowest sequence number whose command was replaced by a no-op, or infinity if there is none."""
         return next((batch.first for batch in chain(self._skipped, self._in_flight) if batch.given_up), inf)
 
     def _on_query_refused(self, frame: bytes, now: float) -> list[SessionReport]:
@@ -624,19 +681,24 @@ class ClientSession:
         refused = self.queries.refused(request, reason, detail, now)
         if refused is None:
             return []
-        return [refused, *self._release_queries(now)]  # those after it may have been answered before
+        return [refused, *self._release_queries(now)]  # later queries may already have their responses
 
-    # -- the end, and what is given up ---------------------------------------------------------------------------------
+    # -- ending the session --------------------------------------------------------------------------------------------
 
     def end(self, why: str, *, refused_from: int = 0, reason: Reason | None = None) -> list[SessionReport]:
-        """Give the session up. Commands are reported as `SessionOver` says; queries wait for the next session.
+        """End the session locally, and return reports on the outcome of its commands.
+
+        Pending queries are retained for the next session.
 
         Args:
-            reason: for which a server refused the batch that begins with `refused_from`.
+            why: A human-readable reason.
+            refused_from: The first sequence number of the refused batch, if a refusal ended the session.
+            reason: The server's reason for refusing that batch.
         """
         ended = SessionOver(why=why, sent=[], unsent=[], refused=[], reason=reason)
         outcomes: list[SessionReport] = []
-        self.queries.renumbered(self._first_given_up(), 0)  # no later answer might come to release those held back
+        # Resend the queries that were held back behind no-ops, because no later response might arrive to release them.
+        self.queries.renumbered(self._first_given_up(), 0)
         for batch in chain(self._skipped, self._in_flight):
             if batch.results is not None:
                 self._floor = max(self._floor, batch.index)
@@ -653,7 +715,7 @@ class ClientSession:
         outcomes.append(ended)
         operations = self._operations[failed:]
         tokens = self._tokens[failed:]
-        # A query must still see the moved commands that were called before it.
+        # A query must still observe the moved commands that were submitted before it.
         sequences = [max(0, group.sequence - self.last_sent - failed) for group in self.queries.groups]
         self._start_anew()
         self._operations = operations
@@ -678,65 +740,74 @@ class ClientSession:
         self.queries.forget_sequences()
         self._outbox = [self._register()] if self.is_ready and not self.is_leaving else []
 
-    # -- what waits, for deadlines -------------------------------------------------------------------------------------
+    # -- pending calls, for deadline checks ----------------------------------------------------------------------------
 
     def sent(self) -> Iterator[list[Token]]:
-        """The tokens of each batch in flight. A token may be exchanged in its place for another."""
+        """Return the token list of each batch in flight. The caller may replace tokens in these lists."""
         return (batch.tokens for batch in chain(self._skipped, self._in_flight))
 
     @property
     def unsent(self) -> list[Token]:
-        """The tokens of the commands that never left, in the order of calls."""
+        """The tokens of the unsent commands, in call order."""
         return self._tokens
 
     def waiting(self) -> Iterator[bytes]:
-        """The operations that never left, and those of all queries."""
+        """Return the encoded operations of all unsent commands and all pending queries."""
         return chain(self._operations, self.queries.operations())
 
     def withdraw(self, is_withdrawn: Callable[[Token], bool]) -> None:
-        """Take back unsent commands: they will not be sent."""
+        """Remove the unsent commands whose tokens satisfy `is_withdrawn`, so that they are never sent."""
         kept = [not is_withdrawn(token) for token in self._tokens]
         self._movable = sum(kept[len(kept) - self._movable :])
         first = self.last_sent + 1
         if self.obstacle and kept and not kept[0] and not self._in_flight:
-            self._retry_at = inf  # the pause was for the refused command, and the next one may be a removal
+            # The backoff applied to the refused command. The next command may be a removal, which needs no space.
+            self._retry_at = inf
         self.queries.withdrawn([first + at for at, is_kept in enumerate(kept) if not is_kept])
         self._operations = [each for each, is_kept in zip(self._operations, kept, strict=True) if is_kept]
         self._tokens = [each for each, is_kept in zip(self._tokens, kept, strict=True) if is_kept]
 
     def drop_queries(self, is_done: Callable[[Token], bool], now: float) -> list[Resolved]:
-        """Forget queries that are done; returns those after them that were answered already."""
+        """Drop the queries whose tokens satisfy `is_done`, and return the results that were waiting behind them."""
         self.queries.drop(is_done)
         return self._release_queries(now)
 
-    # -- lending -------------------------------------------------------------------------------------------------------
+    # -- direct mode ---------------------------------------------------------------------------------------------------
 
     @property
     def has_commands(self) -> bool:
-        """Whether a command has no result yet."""
+        """Whether any command is still waiting for its result."""
         return bool(self._in_flight or self._operations)
 
     @property
     def is_busy(self) -> bool:
-        """Whether a call has no result yet."""
+        """Whether any command or query is still waiting for its result."""
         return bool(self._in_flight or self._operations or self.queries.groups)
 
     def lend(self) -> LentSession | None:
-        """Let a thread make calls until `take_back`; None unless the session stands, with nothing under way."""
+        """Let other threads make calls in this session, bypassing the event loop, until `leave_direct_mode`.
+
+        Returns:
+            The counters that those threads need, or None if the session is not both confirmed and idle.
+        """
         if self.is_waiting or self.is_busy or self._outbox or self.obstacle or self.is_suspect or not self.is_bound:
             return None
         self.is_lent = True
         return LentSession(self.id, self.last_sent, self.queries.last_request, self.floor, self.events.index)
 
     def take_back(self, lent: LentSession) -> None:
-        """Continue after the calls that were answered meanwhile."""
+        """Leave direct mode, and advance the session's counters past the calls that other threads completed."""
         self.is_lent = False
         self.ack = self.last_sent = lent.sequence
         self.queries.last_request = lent.request
         self._floor = max(self._floor, lent.floor)
 
     def count_as_sent(self, sent_at: float) -> None:
-        """The only call since `take_back` has left before, no earlier than `sent_at`, in the same frame."""
+        """Mark the only pending call as sent, because a thread already wrote the same frame in direct mode.
+
+        Args:
+            sent_at: The earliest time at which the thread can have sent the frame.
+        """
         self.take_commands(sent_at)
         self._movable = 0
         self.queries.take_frames(self.id, self.last_sent, self.floor, sent_at)
@@ -749,7 +820,7 @@ def _given_up(batch: Batch) -> CommandsRefused:
 def _has_not_happened(result: object) -> bool:
     if not isinstance(result, OperationFailure):
         return False
-    # At level 1 a failure has no outcome, and only its message identifies a no-op.
+    # At feature level 1, a failure has no outcome, and only its message identifies a no-op.
     return result.outcome is Outcome.NOT_APPLIED or f"no resource {NO_RESOURCE}" in result.message
 
 

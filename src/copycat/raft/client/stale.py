@@ -1,7 +1,7 @@
-"""A client that reads what one member has, without a session: also while there is no leader.
+"""A read-only client that queries one member's local state. It needs no session, and works without a leader.
 
-It finds the member that has applied most, of those that answer, and asks no other after that. So what it reads never
-goes back. It may be old, and everything in it is committed.
+The client chooses the reachable member with the highest applied index, and then queries only that member, so its reads
+are monotonic. The data may be stale, but all of it is committed.
 
 Source: protocol §3.11.
 """
@@ -40,20 +40,26 @@ from copycat.util.waiting import check_timeout
 R = TypeVar("R")
 
 OTHERS_SECONDS = 1.0
-"""Once a member has answered, the others have so long to show that they know more."""
+"""After the first member has responded, how long to wait for other members, which may have a newer state."""
 
 TOGETHER_MAX = 256
-"""So many queries are asked together: the member does nothing else meanwhile."""
+"""The maximum number of queries in one request. The member does nothing else while it executes them."""
 
 
 async def read_stale(
     transport: Transport, address: Address, queries: Sequence[bytes], timeout: float
 ) -> tuple[str, StaleAnswer]:
-    """Ask the member at `address` for what it has itself, within `timeout` seconds; returns its id, and the answer.
+    """Run queries against the local state of the member at `address`, and return its id and its response.
+
+    Errors of `ask_status` are raised too.
 
     Args:
-        queries: encoded operations. Raises: as `ask_status`; NoLeaderError if it has no state yet; NotYetSupportedError
-            if it runs an earlier release.
+        queries: The encoded operations.
+        timeout: The time limit, in seconds.
+
+    Raises:
+        NoLeaderError: If the member has no state yet.
+        NotYetSupportedError: If the member runs a release that does not support stale reads.
     """
     try:
         status = await ask_status(transport, address, timeout, Details(queries=[*map(msgspec.Raw, queries)]))
@@ -72,8 +78,11 @@ async def read_stale(
 
 
 class StaleClient(RaftClient):
-    """Reads without a session. After `open`, `source` is the id of the member that is asked, and `seen` its latest
-    answer, which says how old its state is.
+    """A read-only client without a session, which queries the local state of one member.
+
+    Attributes:
+        source: The id of the queried member. It is set by `open`.
+        last_response: That member's latest response, which shows how old its state is.
     """
 
     source: str
@@ -87,8 +96,12 @@ class StaleClient(RaftClient):
         self._waiting: list[tuple[bytes, CopycatFuture[Any]]] = []
 
     async def open(self, timeout: float | None = 30.0) -> Self:
-        """Find the member that has applied most. Raises ConnectError when none answers within `timeout` seconds;
-        otherwise as `read_stale`.
+        """Choose the reachable member with the highest applied index.
+
+        Raises:
+            ConnectError: If no member responds within `timeout` seconds.
+            AuthenticationError: If no member responds, and one rejects the client's certificate.
+            NotYetSupportedError: If no member responds, and one runs a release that does not support stale reads.
         """
         if self.is_closing:
             raise self._misuse()
@@ -119,23 +132,23 @@ class StaleClient(RaftClient):
                 for member in self.members:
                     questions.create_task(ask(member.endpoint))
         except TimeoutError:
-            pass  # those that have not answered are not waited for
+            pass  # do not wait for the remaining members
         if not found:
             raise _why_none(failures)
         self.seen, self.source, self._address = max(found, key=lambda each: each[0].index)
 
     async def close(self) -> None:
-        """Ask nothing more. Idempotent."""
+        """Close the client, and fail any pending queries. It is safe to call this twice."""
         await super().close()
         await self._reads.close()
         if self._dialler is not self._given_transport:
             await self._dialler.close()
 
     def listen(self, target: int, instance: int, handler: object) -> None:
-        """Hear nothing: handles listen as soon as they are made, and events need a session."""
+        """Do nothing, because events need a session. Every new handle calls this, so it must not raise."""
 
     def command(self, *_arguments: Any, what: str = "command", **_named: Any) -> NoReturn:
-        """Raises UsageError."""
+        """Raise `UsageError`, because this client is read-only."""
         raise UsageError(f"{what}: this client only reads: to write, open one with a session")
 
     def query(
@@ -150,9 +163,10 @@ class StaleClient(RaftClient):
         decode: Callable[[Any], R] | None = None,
         what: str = "query",
     ) -> CopycatFuture[R]:
-        """Start a query, as `RaftClient.query` does. Whatever its consistency is, the answer may be old.
+        """Start a query, like `RaftClient.query`. The result may be stale, regardless of `consistency`.
 
-        The future raises: ConnectError, QueryTimeoutError, TooLargeError, ApplicationError, DecodeError; ClosedError.
+        The future may raise ConnectError, QueryTimeoutError, TooLargeError, ApplicationError, DecodeError or
+        ClosedError.
         """
         loop = asyncio.get_running_loop()
         if loop is not self._loop:
@@ -167,7 +181,7 @@ class StaleClient(RaftClient):
         return future
 
     def _send(self) -> None:
-        """Ask together what was called in this turn."""
+        """Start a task that sends all queries that were submitted in this event-loop iteration."""
         waiting, self._waiting = self._waiting, []
         if self._reads.is_closed:
             _fail([future for _, future in waiting], ClosedError("the client was closed before it had asked"))
@@ -186,7 +200,7 @@ class StaleClient(RaftClient):
             _fail([future for _, future in calls], ClosedError("the client was closed before the answer came"))
 
     async def _ask(self, operations: list[bytes], futures: list[CopycatFuture[Any]]) -> None:
-        """Ask for all at once; or, if that is too much for an answer, for the halves."""
+        """Run the queries in one request. If the results are too large for one response, run each half separately."""
         left = min(future.deadline for future in futures) - asyncio.get_running_loop().time()
         try:
             _, answer = await read_stale(self._dialler, self._address, operations, max(left, 0.0))
@@ -213,7 +227,10 @@ def _fail(futures: list[CopycatFuture[Any]], error: CopycatError) -> None:
 
 
 def _why_none(failures: dict[str, CopycatError]) -> CopycatError:
-    """Return the error that says why no member has answered. One that all would give stands for itself."""
+    """Return the error to raise when no member has responded.
+
+    Authentication and version errors are returned unchanged, because they probably apply to all members.
+    """
     for kind in (AuthenticationError, NotYetSupportedError):
         if found := [error for error in failures.values() if isinstance(error, kind)]:
             return found[0]
