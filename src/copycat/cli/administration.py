@@ -1,5 +1,6 @@
-"""The commands about users: `access`, `grant`, `revoke`, `user` and `quota`. Each asks a cluster once, without a
-session.
+"""The commands that manage users: `access`, `grant`, `revoke`, `user` and `quota`.
+
+Each sends a single request to the cluster, without a session.
 """
 
 import asyncio
@@ -50,19 +51,25 @@ exit status: 0 done; 1 not done: the message says why; 2 wrong usage; 3 no answe
 
 
 class Inquirer:
-    """Asks members, without a session: what `Access` needs."""
+    """Sends the admin commands of an `Access` object to the cluster without opening a session."""
 
     def __init__(self, transport: Transport, members: Iterable[Member]) -> None:
         self._transport = transport
         self._addresses = [Address(member.host, member.port) for member in members]
 
     async def administer(self, act: Act, *arguments: str | int, timeout: float | None) -> Any:
-        """Administer as `RaftClient.administer` does."""
+        """Send an admin command and return its result, like `RaftClient.administer`."""
         return (await administer(self._transport, self._addresses, AccessRequest(act, [*arguments]), timeout)).found
 
 
 def ask(options: Namespace, do: Callable[[Access], Awaitable[T]]) -> T:
-    """Return the result of `do`. Raises SettingError without members; and what Access raises."""
+    """Run `action` with an `Access` object for the command's target cluster, and return the result.
+
+    Errors from `Access` propagate.
+
+    Raises:
+        SettingError: If the user named no members.
+    """
 
     async def work() -> T:
         async with reached(options) as (members, way):
@@ -76,7 +83,11 @@ def ask(options: Namespace, do: Callable[[Access], Awaitable[T]]) -> T:
 
 
 def read_rights(text: str) -> Right:
-    """The rights of a list. Raises SettingError."""
+    """Parse a comma-separated list of rights.
+
+    Raises:
+        SettingError: If a name is not a right.
+    """
     known = {str(each.name).lower(): each for each in Right}
     rights = Right(0)
     for name in text.split(","):
@@ -107,7 +118,11 @@ there are any) and etcd_stays_closed; of log acts and refusals; of open-etcd not
 
 
 def _moment(text: str) -> datetime:
-    """Read a time, in UTC unless it names a zone, or how long ago it was. Raises ArgumentTypeError."""
+    """Parse an ISO 8601 time, which defaults to UTC, or a duration before now, such as 2h.
+
+    Raises:
+        ArgumentTypeError: If the text is neither.
+    """
     try:
         if text[-1:].isalpha() and text[-1] != "Z":
             return datetime.now(UTC) - timedelta(seconds=duration(text))
@@ -130,7 +145,7 @@ def _moment(text: str) -> datetime:
     ),
 )
 def access(options: Namespace) -> int:
-    """Do it, or show it."""
+    """Set the permission mode, print the grants or the access log, or reopen the etcd gateway to all clients."""
     if options.action != "log" and (options.user, options.since, options.until) != (None, None, None):
         raise SettingError("--user, --since and --until go with `copycat access log`")
     if options.since and options.until and options.since > options.until:
@@ -152,7 +167,7 @@ def access(options: Namespace) -> int:
 
 
 def describe(grants: Grants) -> str:
-    """Describe the permissions in force, for a person."""
+    """Format the permission mode, the grants and the revoked certificates as text."""
     rows = [[user, path or "(everywhere)", names_of(rights)] for user, path, rights in _rows(grants)]
     lines = [f"permissions: {grants.mode}"]
     if rows:
@@ -164,14 +179,14 @@ def describe(grants: Grants) -> str:
 
 
 def _is_meant(options: Namespace, entry: Record | Refusal) -> bool:
-    """Whether it is of the user and the time that were asked for. Times count in whole seconds, as they are shown."""
+    """Return whether a log entry matches --user, --since and --until. Times are compared in whole seconds, as shown."""
     time = entry.time.replace(microsecond=0)
     is_own = options.user is None or entry.caller == (options.user and full_name(options.user))
     return is_own and (options.since or time).replace(microsecond=0) <= time <= (options.until or time)
 
 
 def describe_log(log: AccessLog) -> str:
-    """Describe what was done and refused, in order of time, for a person."""
+    """Format the admin commands and refused requests of the access log as text, in chronological order."""
     acts = [(each, f" ({each.serial or 'no certificate'}): {in_words(each.act, each.arguments)}") for each in log.acts]
     refusals = [
         (each, f": no right to {names_of(each.rights)} {place_of(each.path)}" + (each.attempt and f": {each.attempt}"))
@@ -227,7 +242,7 @@ JSON: user, rights and path.
     arguments=RIGHTS,
 )
 def grant(options: Namespace) -> int:
-    """Have it granted."""
+    """Grant rights to a user."""
     rights = read_rights(options.rights)
     ask(options, lambda access: access.grant(options.user, options.path, rights))
     where = options.path or "everywhere"
@@ -256,7 +271,7 @@ JSON: user, rights and path.
     arguments=RIGHTS,
 )
 def revoke(options: Namespace) -> int:
-    """Have it revoked."""
+    """Revoke rights from a user."""
     rights = read_rights(options.rights)
     ask(options, lambda access: access.revoke(options.user, options.path, rights))
     where = f"at {in_line(options.path)}" if options.path else "granted for everywhere"
@@ -291,7 +306,7 @@ JSON: user and serial.
     ),
 )
 def user(options: Namespace) -> int:
-    """Have it revoked."""
+    """Revoke a certificate."""
     ask(options, lambda access: access.revoke_certificate(options.name, options.serial))
     facts = {"user": options.name, "serial": options.serial}
     return tell(options, f"certificate {options.serial} of {in_line(options.name)} is revoked", facts)
@@ -315,7 +330,7 @@ JSON: user, path and the numbers; without set and remove a list with user, path,
 
 
 def _size(text: str) -> int:
-    """Raises ArgumentTypeError, whose message argparse shows."""
+    """Parse a number of bytes or a size such as 64MiB, raising ArgumentTypeError if it is invalid."""
     try:
         return int(text) if (size := amount_of(text, SIZES)) is None else size
     except ValueError:
@@ -341,7 +356,7 @@ HEADINGS = ("entries", "bytes", "sessions", "commands/s")
     ),
 )
 def quota(options: Namespace) -> int:
-    """Set or remove one, or show all."""
+    """Set or remove a quota, or print all quotas with their usage."""
     team = {"user": options.user, "path": options.path}
     numbers = {
         "entries": options.entries,
@@ -368,7 +383,7 @@ def quota(options: Namespace) -> int:
 
 
 def describe_quotas(found: Sequence[Usage]) -> str:
-    """Describe who uses how much of what, for a person."""
+    """Format each quota's usage, limits and number of refusals as a table."""
     if not found:
         return "no quotas"
     rows = [

@@ -1,7 +1,7 @@
-"""Signals that end a process at once, also where it is the first of a container.
+"""Makes SIGTERM and SIGINT terminate the process immediately, even if it is PID 1 in a container.
 
-The kernel gives process 1 only those signals for which it has a handler. So it needs one from the first moment on, long
-before the rest of this package is loaded, and again when a service has removed its own.
+The kernel delivers a signal to PID 1 only if the process has a handler for it. The handlers are therefore installed on
+import, long before the rest of this package is loaded, and again after a service has removed its own handlers.
 """
 
 import os
@@ -12,7 +12,7 @@ SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 
 
 def end_at_once() -> None:
-    """Let these signals end the process as they end any other."""
+    """If this process is PID 1, install handlers that exit immediately on SIGTERM and SIGINT."""
     if os.getpid() == 1:
         for number in SIGNALS:
             signal.signal(number, lambda number, _: os._exit(128 + number))

@@ -1,6 +1,7 @@
-"""A certificate authority, and the certificates of members and users that it issues.
+"""A certificate authority that issues certificates for members and users.
 
-Python's standard library can use certificates, but not sign them: this module alone needs the package `cryptography`.
+Python's standard library can use certificates but cannot sign them. This is the only module that needs the
+`cryptography` package.
 
 Source: RFC 5280 §4.2.
 """
@@ -31,22 +32,25 @@ CERTIFICATE_FILE = "ca.crt"
 AUTHORITY_DAYS = 3650
 DAYS = 730
 BACKDATED = timedelta(hours=1)
-"""Clocks differ: those that are behind take a new certificate all the same."""
+"""How far the start of a certificate's validity is backdated, so that hosts with slow clocks accept it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Authority:
-    """The authority whose word all members and users of a cluster take. What it issues begins `now`, and ends before it
-    does."""
+    """The certificate authority (CA) that all members and users of a cluster trust.
+
+    The certificates that it issues are valid from the given `now`, and never outlast the CA's own certificate.
+    """
 
     key: CertificateIssuerPrivateKeyTypes
     certificate: x509.Certificate
 
     @classmethod
     def new(cls, now: datetime) -> "Authority":
-        """One that is signed by itself alone, good for ten years."""
+        """Create a self-signed CA that is valid for ten years."""
         key = ec.generate_private_key(ec.SECP256R1())
-        name = _name(f"Copycat CA {os.urandom(4).hex()}")  # one that follows another needs another name
+        # A CA that replaces another CA needs a different name.
+        name = _name(f"Copycat CA {os.urandom(4).hex()}")
         builder = (
             _builder(name, name, key.public_key(), now, now + timedelta(days=AUTHORITY_DAYS))
             .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
@@ -57,28 +61,39 @@ class Authority:
 
     @classmethod
     def read(cls, directory: Path) -> "Authority":
-        """The one whose key and certificate are there. Raises ConfigurationError."""
+        """Load the CA's key and certificate from `directory`.
+
+        Raises:
+            ConfigurationError: If the files cannot be read, are invalid, or do not match.
+        """
         try:
             key = load_pem_private_key((directory / KEY_FILE).read_bytes(), password=None)
             certificate = x509.load_pem_x509_certificate((directory / CERTIFICATE_FILE).read_bytes())
         except OSError as error:
             raise ConfigurationError(f"{error.filename} cannot be read: {error.strerror}") from error
-        except (TypeError, ValueError) as error:  # the first for a key with a password
+        except (TypeError, ValueError) as error:  # TypeError means that the key is encrypted
             raise ConfigurationError(f"{directory} has no CA that can be used: {error}") from error
         if key.public_key() != certificate.public_key():
             raise ConfigurationError(f"{directory}: {KEY_FILE} is not the key of {CERTIFICATE_FILE}")
-        return cls(key, certificate)  # type: ignore[arg-type]  # one that has signed can sign
+        return cls(key, certificate)  # type: ignore[arg-type]  # a CA's key is a signing key
 
     def write(self, directory: Path) -> None:
-        """Put key and certificate there; the key last, which says that there is a CA."""
+        """Write the CA's certificate and key to `directory`.
+
+        The key is written last, because its presence means that the CA exists.
+        """
         write_secret(directory / CERTIFICATE_FILE, self.certificate.public_bytes(Encoding.PEM))
         write_secret(directory / KEY_FILE, _pem_of(self.key))
 
     def issue(self, role: Role, name: str, now: datetime, days: float = DAYS, *, host: str = "") -> bytes:
-        """A new key, its certificate for this member or user, and the authority's own: what `tls=` takes.
+        """Issue a certificate for a member or a user.
 
         Args:
-            host: where other programs than Copycat's reach it, which compare that; "": it says none.
+            host: The host name or IP address to include, for third-party clients that verify it. If empty, the
+                certificate names no host.
+
+        Returns:
+            The contents of a PEM file for `tls=`: a new private key, its certificate, and the CA's certificate.
         """
         key = ec.generate_private_key(ec.SECP256R1())
         until = min(now + timedelta(days=days), self.certificate.not_valid_after_utc)
@@ -101,9 +116,10 @@ class Authority:
 
 
 def host_in(file: Path) -> str:
-    """The host that the certificate in a file of `Authority.issue` names; "" when it names none.
+    """Return the host named by the certificate in a PEM file that this module issued, or "" if it names no host.
 
-    Raises ConfigurationError.
+    Raises:
+        ConfigurationError: If the file cannot be read or is corrupt.
     """
     try:
         certificate = x509.load_pem_x509_certificates(file.read_bytes())[0]
@@ -117,7 +133,11 @@ def host_in(file: Path) -> str:
 
 
 def write_secret(path: Path, content: bytes) -> None:
-    """Make or replace a file that only its owner may read: whole, or not at all. Raises ConfigurationError."""
+    """Atomically create or replace a file that only its owner can read.
+
+    Raises:
+        ConfigurationError: If the file cannot be written.
+    """
     new = path.with_name(f"{path.name}.new")
     try:
         new.unlink(missing_ok=True)
@@ -151,13 +171,13 @@ def _place(host: str) -> x509.GeneralName:
     except ValueError:
         pass
     try:
-        return x509.DNSName(host.encode("idna").decode())  # as other programs compare it
+        return x509.DNSName(host.encode("idna").decode())  # the form that TLS clients compare
     except UnicodeError as error:
         raise ConfigurationError(f"{host!r} cannot be the name of a host: {error}") from None
 
 
 def _name(text: str) -> x509.Name:
-    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text[:64])])  # RFC 5280 allows no more
+    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text[:64])])  # the limit in RFC 5280
 
 
 def _usage(*, signs_certificates: bool) -> x509.KeyUsage:

@@ -1,4 +1,4 @@
-"""`copycat backup`: the state of a running cluster, in a file."""
+"""`copycat backup`: writes the state of a running cluster to a file, once or on a schedule."""
 
 import asyncio
 import logging
@@ -98,7 +98,7 @@ from the cluster.
     ),
 )
 def backup(options: Namespace) -> int:
-    """Fetch it, and say what it is."""
+    """Take one backup and print a summary, or take backups on a schedule with --every."""
     if options.addresses is None and _are_among(options.file, named(options)):
         raise SettingError(f"{options.file} names members: name the file to write, too")
     if options.every is not None:
@@ -112,10 +112,10 @@ def backup(options: Namespace) -> int:
 
 
 def _are_among(given: str, named: str) -> bool:
-    """Whether these are some of the members that are named."""
+    """Return whether `candidate` is a list of server addresses that all appear in `members`."""
     try:
         wanted, known = ({member.address for member in parse_servers(text)} for text in (given, named))
-    except ConfigurationError:  # a file, or a directory that programs share
+    except ConfigurationError:  # a file name or a shared directory
         return False
     return wanted <= known
 
@@ -134,9 +134,10 @@ def _tell(backup: Backup, options: Namespace, to: TextIO | None = None) -> None:
 
 # -- --every -----------------------------------------------------------------------------------------------------------
 #
-# Takes a backup when one is due, and removes the oldest once the new one is whole. The names of the existing backups
-# tell when the next is due, so a restart or a move changes nothing. The schedule follows the wall clock, because people
-# want a backup every night. It looks at the clock once a minute, because hosts sleep.
+# The schedule takes a backup when one is due, and removes the oldest once the new backup is complete. It derives the
+# next due time from the names of the existing backups, so a restart or a move to another host changes nothing. It
+# follows the wall clock, because operators want a backup every night. It checks the clock once a minute, because a host
+# may be suspended.
 
 
 def _run_schedule(options: Namespace) -> int:
@@ -177,15 +178,15 @@ PART: Final = re.compile(rf"{WHOLE.pattern}\.part")
 LOOK_S: Final = 60.0
 
 FAILURES_TOLD: Final = 2
-"""One that fails once is tried again, and only the log says so."""
+"""The number of consecutive failed backups after which the problem is reported to the cluster, not only logged."""
 
 
 class BackupSchedule:
-    """Backups in `directory`, every `every_s` seconds, of which the newest `keep` stay.
+    """Takes a backup into `directory` every `every_s` seconds, and retains the newest `keep` backups.
 
     Args:
-        take: writes a backup to a path.
-        tell: lets the cluster know. Both raise CopycatError when they cannot.
+        take_backup: Writes a backup to the given path, or raises CopycatError.
+        publish_note: Records the latest backup's time and any problem in the cluster, or raises CopycatError.
     """
 
     def __init__(
@@ -204,15 +205,16 @@ class BackupSchedule:
         self._take = take
         self._tell = tell
         self._clock = clock
-        self._failures = 0  # since the last success
+        self._failures = 0
         self._pauses = Backoff(60.0, 900.0)
-        self._again_at = 0.0  # after a failure, not before
-        self._taken: datetime | None = None  # when the newest was begun that this process took
+        self._again_at = 0.0  # the earliest time of the next attempt after a failure
+        # The start time of the newest backup that this process took.
+        self._taken: datetime | None = None
 
     async def run(self) -> NoReturn:
-        """Take a backup whenever one is due. When cancelled, nothing is left of one that was under way."""
+        """Take backups on schedule until cancelled. A cancelled backup leaves no partial file."""
         while True:
-            while (rest := self._due_at() - self._now()) > 0:  # noqa: ASYNC110  # clocks ring no bell
+            while (rest := self._due_at() - self._now()) > 0:  # noqa: ASYNC110  # polls the wall clock
                 await asyncio.sleep(min(rest, LOOK_S))
             await self._attempt()
 
@@ -220,13 +222,16 @@ class BackupSchedule:
         return self._clock.wall_ms() / 1000
 
     def _due_at(self) -> float:
-        """The time at which the next one is due, in seconds since 1970."""
+        """Return the Unix time at which the next backup is due."""
         last = self._last()
         return max(self._now() if last is None else last.timestamp() + self._every_s, self._again_at)
 
     def _last(self) -> datetime | None:
-        """Return when the newest was begun. Those of later were taken when the clock was wrong; some are moved
-        elsewhere."""
+        """Return the start time of the newest backup, or None if there is no backup.
+
+        Backups dated in the future are ignored, because the clock was wrong when they were taken. This process's last
+        backup counts even if its file has been moved elsewhere.
+        """
         now = datetime.fromtimestamp(self._now(), UTC)
         known = [time for time in (*map(_time_of, self._there()), self._taken) if time is not None and time <= now]
         return max(known, default=None)
@@ -263,7 +268,11 @@ class BackupSchedule:
             _log.warning("the cluster does not know of the newest backup, and may miss it: %s", error)
 
     def _remove_old(self, new: str) -> None:
-        """The new one is whole: the oldest of the others go, and what an attempt left that was killed."""
+        """Remove the oldest backups beyond the retention limit, and partial files left by killed attempts.
+
+        Args:
+            new: The name of the backup that was just completed, which is never removed.
+        """
         others = [name for name in self._there() if name != new]
         for name in [*others[: max(0, len(others) + 1 - self._keep)], *self._there(PART)]:
             try:
@@ -273,7 +282,7 @@ class BackupSchedule:
 
 
 def _time_of(name: str) -> datetime | None:
-    """Return when it was begun; None if the name is no time."""
+    """Return the start time encoded in a backup's file name, or None if the name has no valid time."""
     try:
         return datetime.strptime(name, NAME).replace(tzinfo=UTC)
     except ValueError:
@@ -281,7 +290,7 @@ def _time_of(name: str) -> datetime | None:
 
 
 class _ScheduleService(Service):
-    """Takes backups until a signal comes."""
+    """Runs a backup schedule until the process receives a signal."""
 
     def __init__(self, schedule: BackupSchedule) -> None:
         super().__init__(until_eof=False)
@@ -291,4 +300,4 @@ class _ScheduleService(Service):
         await self._schedule.run()
 
     async def end(self) -> None:
-        """Whatever was under way has been cleared away."""
+        """Do nothing, because a cancelled backup has already removed its partial file."""

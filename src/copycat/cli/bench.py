@@ -1,4 +1,4 @@
-"""`copycat bench`: how fast three servers on this host are, and what a put costs."""
+"""`copycat bench`: measures the throughput, latency and CPU cost of puts and gets."""
 
 import asyncio
 import json
@@ -55,12 +55,12 @@ exit status: 0 measured; 1 could not; 2 wrong usage; 3 no answer from the cluste
 """
 
 KEYS = 10_000
-"""Each client writes and reads so many keys, over and over: the state stays small, the log grows."""
+"""The number of keys that each client writes and reads repeatedly, so that the state stays small as the log grows."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Case:
-    """One measurement: so many client processes doing one job."""
+    """One benchmark case: a job, and the number of client processes that run it concurrently."""
 
     name: str
     job: BenchJob
@@ -68,7 +68,7 @@ class Case:
 
 
 def cases_of(options: Namespace, addresses: str) -> list[Case]:
-    """Return the cases to measure."""
+    """Return the benchmark cases that the command's settings select."""
     one = BenchJob(
         members=addresses,
         kind="put",
@@ -92,7 +92,11 @@ def cases_of(options: Namespace, addresses: str) -> list[Case]:
 
 
 class Bench:
-    """Runs cases against a cluster. `servers` maps ids to process ids, of those that run on this host."""
+    """Runs benchmark cases against a cluster.
+
+    Args:
+        servers: The process id of each server that runs on this host, by member id.
+    """
 
     def __init__(
         self, addresses: str, servers: Mapping[str, int], progress: Callable[[str], None], tls: str | None = None
@@ -103,7 +107,10 @@ class Bench:
         self._tls = tls
 
     async def run(self, cases: Sequence[Case], rounds: int) -> list[dict[str, Any]]:
-        """The medians over `rounds` of every case. Rounds go through all cases, so that a slow minute hits all."""
+        """Run every case `rounds` times, and return the median results of each case.
+
+        Each round runs all cases, so that a temporary slowdown of the host affects them all.
+        """
         results: dict[str, list[dict[str, Any]]] = {case.name: [] for case in cases}
         for number in range(1, rounds + 1):
             for case in cases:
@@ -158,7 +165,7 @@ async def _on_this_host(options: Namespace, progress: Callable[[str], None]) -> 
     arguments=(JSON,),
 )
 def bench(options: Namespace) -> int:
-    """Measure and print."""
+    """Run the benchmark and print the results."""
 
     def progress(text: str) -> None:
         if not options.json:
@@ -180,7 +187,7 @@ def bench(options: Namespace) -> int:
 
 
 def describe(results: Sequence[Mapping[str, Any]]) -> str:
-    """The results as a Markdown table."""
+    """Format the benchmark results as a Markdown table."""
     head = ["", "per second", "median ms", "p99 ms", "leader µs", "follower µs", "client µs"]
     rows = [
         [

@@ -1,4 +1,4 @@
-"""One client process of `copycat bench` and of the programs in `benchmarks/`: puts, or gets, as its argument says."""
+"""The client process of `copycat bench` and of the programs in `benchmarks/`, which runs one job of puts or gets."""
 
 import asyncio
 import json
@@ -19,22 +19,25 @@ from copycat.raft.protocol.operations import ConsistencyLevel
 from copycat.util.loop_thread import new_event_loop
 
 MAP = "copycat-bench"
-CHUNK = 1_000  # so many are asked for at once before the measurement begins
+CHUNK = 1_000  # concurrent requests while setting up, before the measurement
 
 Map = DistributedMap[str, bytes]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BenchJob:
-    """The work of one client process: `kind` is "put" or "get"; `client` numbers the processes that work at once.
+    """The workload of one benchmark client process.
 
     Attributes:
-        in_flight: operations under way, of all its sessions together.
-        keys: how many it writes and reads, at random. They are written before, if it gets or `fill` says so.
-        sharing: whether its sessions share a connection, as those of one loop do by themselves.
-        tls: as for CopycatClient.
-        maps: how many maps they are spread over, by chance.
-        consistency: of gets.
+        kind: "put" or "get".
+        in_flight: The number of concurrent operations, across all sessions of the process.
+        keys: The number of keys, which are accessed at random. They are written in advance for a get job, or if `fill`
+            is set.
+        client: The number of this process among the concurrent client processes.
+        sharing: Whether the sessions share one connection, as sessions on one event loop do by default.
+        maps: The number of maps across which puts are spread at random.
+        consistency: The consistency level of gets.
+        tls: The `tls` argument of `CopycatClient`.
     """
 
     members: str
@@ -56,12 +59,15 @@ class BenchJob:
 
 
 async def spawn_client(job: BenchJob) -> asyncio.subprocess.Process:
-    """Start a client process that does the job."""
+    """Start a client process that runs `job`."""
     return await spawn("copycat", "bench-client", json.dumps(job.as_dict()))
 
 
 async def work(job: BenchJob) -> None:
-    """Prepare, say READY, wait for GO, measure, and tell; only then close what was opened, which costs servers too."""
+    """Set up the maps, run the measured load, and print the result as JSON.
+
+    The clients are closed only after the result is printed, because closing them also uses the servers' CPU.
+    """
     keys = [f"{job.client}-{number}" for number in range(job.keys)]
     value = random.Random(job.client).randbytes(job.value_bytes)
     async with AsyncExitStack() as stack:
@@ -70,7 +76,7 @@ async def work(job: BenchJob) -> None:
             transport = None if job.sharing else TcpTransport(tls=job.tls)
             if transport is not None:
                 stack.push_async_callback(transport.close)
-            tls = job.tls if job.sharing else None  # or the transport has it
+            tls = job.tls if job.sharing else None  # otherwise the transport has it
             client = await stack.enter_async_context(CopycatClient(job.members, transport=transport, tls=tls))
             maps = await open_maps(client, job.maps)
             if number == 0 and (job.fill or job.kind == "get"):
@@ -80,7 +86,7 @@ async def work(job: BenchJob) -> None:
 
 
 async def open_maps(client: CopycatClient, count: int) -> list[Map]:
-    """The first map, or so many."""
+    """Create or open `count` benchmark maps."""
     paths = [MAP, *(f"{MAP}-{number}" for number in range(1, count))]
     maps: list[Map] = []
     for start in range(0, count, CHUNK):
@@ -89,7 +95,7 @@ async def open_maps(client: CopycatClient, count: int) -> list[Map]:
 
 
 async def fill(maps: Sequence[Map], keys: Sequence[str], value: bytes, mark: str) -> None:
-    """Write every key of every map, unless `mark` says that it was done before."""
+    """Write every key to every map, skipping maps in which `marker_key` shows that this was already done."""
     for start in range(0, len(maps), CHUNK):
         some = maps[start : start + CHUNK]
         marks = await asyncio.gather(*(values.get(mark) for values in some))
@@ -101,7 +107,7 @@ async def fill(maps: Sequence[Map], keys: Sequence[str], value: bytes, mark: str
 
 
 def start_of(job: BenchJob, maps: Sequence[Map], keys: Sequence[str], value: bytes, chance: random.Random) -> Start:
-    """Return a function that starts one operation of a session."""
+    """Return a function that starts one put or get of a random key, and returns its future."""
     count = len(keys)
     level = ConsistencyLevel[job.consistency]
     only = maps[0]
@@ -122,7 +128,7 @@ def start_of(job: BenchJob, maps: Sequence[Map], keys: Sequence[str], value: byt
 
 @Subcommand(summary="", arguments=(Argument("job", metavar="JSON", help="the job, as JSON"),))
 def bench_client(options: Namespace) -> int:
-    """Do one job."""
+    """Run the benchmark job that is given as a JSON argument."""
     job = BenchJob(**json.loads(options.job))
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         runner.run(work(job))

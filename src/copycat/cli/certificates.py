@@ -1,4 +1,4 @@
-"""`copycat certificates`: a CA for a cluster, and a file for each member and user."""
+"""`copycat certificates`: creates a CA for a cluster, and a certificate file for each member and user."""
 
 import json
 import re
@@ -48,7 +48,7 @@ JSON: files, with what each is for.
 exit status: 0 made; 1 not made: the message says why; 2 wrong usage.
 """
 
-_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:\[\]#-]{0,63}")  # as ids of members are
+_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:\[\]#-]{0,63}")  # the same rule as for member ids
 
 
 @Subcommand(
@@ -59,7 +59,7 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:\[\]#-]{0,63}")  # as ids of member
     arguments=(JSON,),
 )
 def certificates(options: Namespace) -> int:
-    """Make the files, and say where each goes."""
+    """Create the certificate files, and print where to copy each of them."""
     directory = Path(options.directory)
     made = make(directory, wanted_of(options), datetime.now(UTC), renew=options.renew, hosts=hosts_of(options))
     if options.json:
@@ -74,8 +74,12 @@ def certificates(options: Namespace) -> int:
 
 
 def wanted_of(options: Namespace) -> dict[str, Role]:
-    """Return who is to get a file. Raises SettingError."""
-    members = [text.partition("=")[0] for text in options.members]  # from a=host:port,... as well
+    """Return the role (member or user) of each name that needs a certificate.
+
+    Raises:
+        SettingError: If no name is given, a name is invalid, or a name is both a member and a user.
+    """
+    members = [text.partition("=")[0] for text in options.members]  # also accepts a=host:port
     wanted = dict.fromkeys(members, Role.MEMBER) | dict.fromkeys(options.users, Role.USER)
     if not wanted:
         raise SettingError("name who is to get a certificate: --members a,b,c --users orders")
@@ -88,7 +92,7 @@ def wanted_of(options: Namespace) -> dict[str, Role]:
 
 
 def hosts_of(options: Namespace) -> dict[str, str]:
-    """Return where members are, as far as that was said."""
+    """Return the host of each member that --members lists with an address."""
     places = {name: place for name, _, place in (text.partition("=") for text in options.members) if place}
     return {name: (place.rpartition(":")[0] or place).strip("[]") for name, place in places.items()}
 
@@ -96,13 +100,18 @@ def hosts_of(options: Namespace) -> dict[str, str]:
 def make(
     directory: Path, wanted: dict[str, Role], now: datetime, *, renew: bool, hosts: Mapping[str, str]
 ) -> dict[Path, tuple[Role, str]]:
-    """Write a file for each name, and make a CA if there is none; returns whose each file is.
-
-    Raises ConfigurationError, before anything is written, for files that are there already, or with `renew` are not;
-    for a CA that cannot be used; and when the package `cryptography` is missing.
+    """Write a certificate file for each name in `wanted`, creating a CA first if there is none.
 
     Args:
-        hosts: of members; one that is renewed keeps the host that its file names, and `b.2` that of `b`.
+        hosts: The host of each member. By default, a renewed certificate keeps the host in its old file, and `b.2`
+            inherits the host of `b`.
+
+    Returns:
+        The role and name for each file that was written.
+
+    Raises:
+        ConfigurationError: Before anything is written, if a file already exists (or, with `renew`, does not exist), the
+            CA is unusable, or the `cryptography` package is missing.
     """
     try:
         from copycat.cli.authority import KEY_FILE, Authority, host_in, write_secret
@@ -141,7 +150,7 @@ def make(
 
 
 def _replaced_file(role: Role, name: str, directory: Path) -> Path | None:
-    """The file of the member whose place this one takes, b.pem for b.2; None if there is none."""
+    """Return the certificate file of the member that `name` replaces, such as b.pem for b.2, or None."""
     replaced, _, number = name.rpartition(".")
     file = directory / f"{replaced}.pem"
     return file if role is Role.MEMBER and number.isdigit() and file.exists() else None

@@ -1,4 +1,4 @@
-"""`copycat chaos`: real servers and clients under faults from outside, and what became of their promises."""
+"""`copycat chaos`: injects faults into real server and client processes, and checks Copycat's guarantees."""
 
 import asyncio
 import signal
@@ -55,7 +55,7 @@ usage; 130 interrupted.
 
 
 def describe(verdict: Verdict, directory: Path) -> str:
-    """Describe the verdict, for people."""
+    """Format the verdict of a chaos run as text."""
     rows = [
         ["operations", figure(sum(verdict.operations.values()))],
         *([f"  {name}", figure(count)] for name, count in verdict.operations.items()),
@@ -87,7 +87,7 @@ def describe(verdict: Verdict, directory: Path) -> str:
     arguments=(Argument("--json", action="store_true", help="print the verdict as one JSON object"),),
 )
 def chaos(options: Namespace) -> int:
-    """Run, and tell; 0 when every promise was kept."""
+    """Run a chaos test, print the verdict, and return 0 if every guarantee held."""
     if options.members > MEMBERS_MAX:
         raise SettingError(f"--members {options.members}: at most {MEMBERS_MAX} fit on one host")
     settings = Settings(
@@ -108,7 +108,7 @@ def chaos(options: Namespace) -> int:
 
 
 async def _play(directory: Path, settings: Settings) -> Verdict:
-    """Run. SIGTERM ends it as Ctrl-C does: with every process, those that are stopped too."""
+    """Run the chaos test, treating SIGTERM like Ctrl-C, which kills all child processes, even paused ones."""
     task = asyncio.current_task()
     if task is not None:
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)

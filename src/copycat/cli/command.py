@@ -1,7 +1,8 @@
-"""Commands in general: their settings, their log, and the form in which each describes itself.
+"""Building blocks for subcommands: settings, log formatting, exit statuses and the `Subcommand` decorator.
 
-A setting is called `election-timeout` as a flag, `COPYCAT_ELECTION_TIMEOUT` in the environment, and `election-timeout`
-in the file's table of the command, such as `[server]`. The first of these that names it wins, else it has its default.
+A setting has three sources: a flag (`--election-timeout`), an environment variable (`COPYCAT_ELECTION_TIMEOUT`), and a
+key (`election-timeout`) in the subcommand's table of the configuration file, such as `[server]`. The first source that
+gives a value wins. Otherwise the setting has its default.
 """
 
 import codecs
@@ -40,7 +41,8 @@ PREFIX = "COPYCAT_"
 CONFIG_VARIABLE = "COPYCAT_CONFIG"
 
 BYTE_ORDER_MARK = "\ufeff"
-ENCODINGS = (  # by how a file begins; that of UTF-32 begins like that of UTF-16
+# UTF-32 comes before UTF-16, because its little-endian byte order mark starts with the same bytes.
+ENCODINGS = (
     (codecs.BOM_UTF8, "utf-8-sig"),
     (codecs.BOM_UTF32_LE, "utf-32"),
     (codecs.BOM_UTF32_BE, "utf-32"),
@@ -53,18 +55,21 @@ _NO = {"0", "false", "no", "off", ""}
 
 
 class SettingError(ConfigurationError):
-    """A setting is missing, cannot be read, or does not go with another: a mistake in how the command was called."""
+    """A usage error: a setting is missing, cannot be parsed, or conflicts with another setting."""
 
 
 class Setting(Struct, frozen=True, kw_only=True):
-    """One setting. `parse` reads its text and raises ValueError, whose message says what it should be.
+    """A subcommand's setting, which comes from a flag, an environment variable or the configuration file.
 
     Attributes:
-        is_switch: a flag without a value, True when given.
-        is_list: may be repeated, and holds several parted by commas. In a file, a list stands for its parts with commas
-            between them.
-        is_daring: a switch that lets a command destroy something. The command says so when the environment sets it.
-        unless: a switch with which a required one may be missing; it stands before this one.
+        parse: Converts the text to a value. It raises a ValueError that describes the expected format.
+        is_switch: Whether the flag takes no value. The setting is True if the flag is given.
+        is_list: Whether the flag may be repeated and takes comma-separated values. A list in the configuration file is
+            equivalent to its items joined by commas.
+        is_destructive: Whether this switch lets the command destroy data. The command prints a notice if an environment
+            variable turns on such a switch.
+        required_unless: The name of a switch that makes this required setting optional. That switch must come earlier
+            in the list of settings.
     """
 
     name: str
@@ -83,11 +88,15 @@ class Setting(Struct, frozen=True, kw_only=True):
         return self.name.replace("-", "_")
 
     def variable(self, prefix: str) -> str:
-        """The name in the environment."""
+        """Return the name of this setting's environment variable."""
         return prefix + self.attribute.upper()
 
     def read(self, given: Any, source: str) -> Any:
-        """The value of what `source` gave. Raises SettingError that names the source."""
+        """Parse a raw value from a flag, an environment variable or the configuration file.
+
+        Raises:
+            SettingError: If the value is invalid. The message starts with `source`.
+        """
         try:
             if self.is_switch:
                 return _boolean(clean(given))
@@ -100,12 +109,15 @@ class Setting(Struct, frozen=True, kw_only=True):
 
 
 def switch(name: str, help: str, *, is_daring: bool = False) -> Setting:
-    """Make a setting that is off, unless its flag is given."""
+    """Create a boolean setting that is off by default."""
     return Setting(name=name, is_switch=True, default=False, help=help, is_daring=is_daring)
 
 
 def add_flags(parser: ArgumentParser, settings: Sequence[Setting]) -> None:
-    """Give `parser` a flag for each setting, and --config. What is not given stays None until `resolve`."""
+    """Add a flag for each setting to `parser`, and also --config.
+
+    A flag that is not given stays None until `resolve_settings` runs.
+    """
     for setting in settings:
         flag = f"--{setting.name}"
         if setting.is_switch:
@@ -122,9 +134,11 @@ def add_flags(parser: ArgumentParser, settings: Sequence[Setting]) -> None:
 def resolve(
     settings: Sequence[Setting], given: Namespace, *, command: str, prefix: str, environment: Mapping[str, str]
 ) -> None:
-    """Put the value of every setting into `given`, which holds what the flags gave.
+    """Store the final value of every setting in `options`, which initially holds the parsed flags.
 
-    Raises SettingError for a value that cannot be read, a name the file should not hold, and a missing setting.
+    Raises:
+        SettingError: If a value is invalid, the configuration file has an unknown key, or a required setting is
+            missing.
     """
     environment = {name.removeprefix(BYTE_ORDER_MARK): value for name, value in environment.items()}
     file = clean(given.config or environment.get(CONFIG_VARIABLE) or "")
@@ -148,9 +162,10 @@ def resolve(
 
 
 def with_flags(text: str, settings: Sequence[Setting]) -> str:
-    """Translate what the library says to programs, for a person at the prompt: `tls=` and `join=True` are flags there.
+    """Rewrite Python argument names in a library message as command-line flags: `join=True` becomes `--join`.
 
-    Calls are left as they are, such as `copycat.open(directory, shared=True)`; but a transport is made from flags.
+    Arguments inside a call, such as `copycat.open(directory, shared=True)`, are left unchanged. The exception is
+    `transport=TcpTransport(...)`, because the command creates its transport from flags.
     """
     attributes = tuple(setting.attribute for setting in settings)
     return _arguments_of(attributes).sub(_as_flag, text) if attributes else text
@@ -158,9 +173,10 @@ def with_flags(text: str, settings: Sequence[Setting]) -> str:
 
 @functools.cache
 def _arguments_of(attributes: tuple[str, ...]) -> re.Pattern[str]:
-    """Finds these in a text: with what follows them; alone, if they are no words of English.
+    """Return a pattern that matches the given Python argument names in a message.
 
-    What stands in quotes is a user's, such as the path of a resource.
+    It matches `name=` with an optional value, and also a bare name that contains an underscore and so cannot be an
+    English word. It skips quoted names, because these come from the user, such as the path of a resource.
     """
     any_of = "|".join(attributes)
     alone = "|".join(name for name in attributes if "_" in name) or "(?!)"
@@ -177,8 +193,15 @@ def _as_flag(found: re.Match[str]) -> str:
 
 
 def read_table(file: Path, command: str, settings: Sequence[Setting]) -> dict[str, Any]:
-    """The command's table, by attribute; empty when the file has none. Raises SettingError."""
-    import tomllib  # here, because few commands are given a file
+    """Read the subcommand's table from a TOML configuration file.
+
+    Returns:
+        The values by attribute name. The result is empty if the file has no such table.
+
+    Raises:
+        SettingError: If the file cannot be read or parsed, or the table has an unknown key.
+    """
+    import tomllib  # imported lazily: few commands use a configuration file
 
     try:
         content = tomllib.loads(_decode(file, sys.stdin.buffer.read() if str(file) == "-" else file.read_bytes()))
@@ -191,7 +214,8 @@ def read_table(file: Path, command: str, settings: Sequence[Setting]) -> dict[st
         raise SettingError(f"{file}: {command} is a value, not a table; write [{command}]")
     known = {setting.attribute for setting in settings}
     outside = [name for name, value in content.items() if name.replace("-", "_") in known and type(value) is not dict]
-    if outside:  # as ever, and a server with such a file is to go on after an upgrade
+    # Only warn: such keys were always ignored, and a server with such a file must still start after an upgrade.
+    if outside:
         print(f"{file}: {', '.join(outside)} is ignored there: write [{command}] above it", file=sys.stderr)
     found = {name.replace("-", "_"): value for name, value in table.items()}
     unknown = sorted(set(found) - known)
@@ -202,9 +226,10 @@ def read_table(file: Path, command: str, settings: Sequence[Setting]) -> dict[st
 
 
 def clean(given: object) -> str:
-    """The text of a value, without what an editor or a script from Windows, or a secret's file, has left around it.
+    """Return a value as text, without a leading byte order mark or trailing line breaks.
 
-    A directory whose name does end so is still found: earlier releases made such, and it holds a member's vote.
+    Windows editors and scripts, and files that hold secrets, often add these characters. They are kept if a directory
+    with exactly that name exists, because earlier releases created such directories, and they hold a member's vote.
     """
     text = str(given)
     cleaned = text.removeprefix(BYTE_ORDER_MARK).rstrip("\r\n")
@@ -212,7 +237,11 @@ def clean(given: object) -> str:
 
 
 def _decode(file: Path, data: bytes) -> str:
-    """The text of a file in UTF-8, or in what its byte order mark says, with plain line ends. Raises SettingError."""
+    """Decode a file as UTF-8, or as its byte order mark indicates, and normalize the line endings.
+
+    Raises:
+        SettingError: If the file cannot be decoded.
+    """
     encoding = next((name for mark, name in ENCODINGS if data.startswith(mark)), "utf-8")
     if encoding == "utf-8" and b"\0" in data:
         raise SettingError(f"{file} looks like UTF-16 without a byte order mark: save it as UTF-8")
@@ -233,7 +262,7 @@ def _decode(file: Path, data: bytes) -> str:
 
 
 def positive_number(text: str) -> float:
-    """A number above 0."""
+    """Parse a finite number greater than 0."""
     try:
         number = float(text)
     except ValueError:
@@ -244,7 +273,7 @@ def positive_number(text: str) -> float:
 
 
 def duration(text: str) -> float:
-    """Seconds, or what follows the number: 30, 500ms, 90s, 15m, 6h, 1d."""
+    """Parse a duration such as 30, 500ms, 90s, 15m, 6h or 1d, and return seconds. A bare number means seconds."""
     microseconds = amount_of(f"{text}s" if text[-1:].isdigit() else text, TIMES)
     if microseconds is None:
         raise ValueError(f"{text!r} is no time: write seconds, or 90s, 15m, 6h, 1d")
@@ -252,7 +281,7 @@ def duration(text: str) -> float:
 
 
 def positive_duration(text: str) -> float:
-    """The same, above 0; seconds may be written as in 1e3, too."""
+    """Parse a duration greater than 0, and return seconds. Scientific notation such as 1e3 is also accepted."""
     try:
         return positive_number(text)
     except ValueError:
@@ -262,7 +291,7 @@ def positive_duration(text: str) -> float:
 
 
 def positive_integer(text: str) -> int:
-    """An integer above 0."""
+    """Parse an integer greater than 0."""
     if not (text.isascii() and text.isdigit() and int(text) > 0):
         raise ValueError(f"{text!r} is not an integer above 0")
     return int(text)
@@ -275,13 +304,14 @@ UNITS: Final = {
     "ms": (TIMES, "ms", "a time such as 2s"),
     "seconds": (TIMES, "s", "a time such as 10m"),
 }
-"""By what a bare number counts: the units that may be named instead, which of them it is, and an example."""
+"""Maps a setting's unit to a tuple: the accepted unit suffixes, the suffix implied by a bare number, and an example."""
 
 
 def number_in(within: Range) -> Callable[[str], float]:
-    """Reads whole numbers in this range, and sizes or times that name their unit, which may come to a fraction.
+    """Return a parser for numbers within `bounds`.
 
-    Its message names the unit, for those who gave another.
+    The parser accepts a whole number, or a size or duration with a unit suffix, which may convert to a fraction. Its
+    error message names the expected unit, in case the user assumed a different unit.
     """
     units, own, example = UNITS.get(within.unit, ({}, "", ""))
     span = f"from {ceil(within.least)} " + (f"to {int(within.most)}" if within.most < inf else "on")
@@ -301,7 +331,7 @@ def number_in(within: Range) -> Callable[[str], float]:
 
 
 def integer(text: str) -> int:
-    """Any integer."""
+    """Parse an integer, which may be zero or negative."""
     try:
         return int(text)
     except ValueError:
@@ -309,7 +339,7 @@ def integer(text: str) -> int:
 
 
 def named_or_none(text: str) -> str | None:
-    """A name; None for a variable that is set to nothing."""
+    """Return the text, or None if it is empty, as when an environment variable is set to ""."""
     return text or None
 
 
@@ -328,13 +358,13 @@ RESOURCES = Setting(
     default=(),
     help="a resource or state machine of your own in that directory; may be repeated",
 )
-"""Goes with SERVERS where a command may have to hold the directory."""
+"""The --resources setting, needed by commands that may have to serve a shared directory themselves."""
 CLUSTER = (SERVERS, RESOURCES, TLS)
 
 
 def resources_of(names: Sequence[str]) -> list[Any]:
-    """The classes that `--resources` names. Modules are looked for in the working directory, too."""
-    from copycat.resource.loading import load_resources  # here, because few commands need resources
+    """Import the classes that `--resources` names. The working directory is added to the module search path."""
+    from copycat.resource.loading import load_resources  # imported lazily: few commands need it
 
     if names and os.getcwd() not in sys.path:
         sys.path.insert(0, os.getcwd())
@@ -345,12 +375,12 @@ FORCE = switch("force", "replace an existing file", is_daring=True)
 
 
 def timeout(default: float, help: str) -> Setting:
-    """Make the setting for how long to try, in seconds."""
+    """Create a --timeout setting, in seconds."""
     return Setting(name="timeout", metavar="SECONDS", parse=positive_duration, default=default, help=help)
 
 
 def one_of(*names: str) -> Callable[[str], str]:
-    """A reader that takes these names only, in any case."""
+    """Return a case-insensitive parser that accepts only the given names."""
 
     def read(text: str) -> str:
         if text.lower() not in names:
@@ -368,18 +398,21 @@ def _boolean(text: str) -> bool:
     raise ValueError(f"{text!r} is neither yes nor no")
 
 
-# -- log lines: for people, for programs as JSON objects, or none -----------------------------------------------------
+# -- logging -----------------------------------------------------------------------------------------------------------
 
 
 KNOWN = frozenset({*vars(logging.makeLogRecord({})), "message", "asctime", "taskName", "event", "color_message"})
-"""What is no fact of its own in `extra`; the last is uvicorn's, the message once more."""
+"""Attributes of a log record that are left out of the `extra` field of JSON log lines.
+
+uvicorn adds `color_message`, which repeats the message.
+"""
 
 
 class TextFormatter(logging.Formatter):
-    """Leaves out the trace of errors that tell a person what to do; a bug's is kept.
+    """Formats log records as plain text, with tracebacks only for bugs and not for expected Copycat errors.
 
     Args:
-        settings: of the command, whose flags are named instead of arguments.
+        settings: The subcommand's settings. Their Python names in messages are replaced with flags.
     """
 
     def __init__(self, settings: Sequence[Setting] = ()) -> None:
@@ -391,17 +424,20 @@ class TextFormatter(logging.Formatter):
             record.exc_info = None
         return super().format(record)
 
-    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802  # its name in logging
+    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802  # overrides logging.Formatter
         record.message = with_flags(record.message, self._settings)
         return super().formatMessage(record)
 
 
 class JsonFormatter(logging.Formatter):
-    """Gives `time`, `level`, `event` (null for most), `member`, `message`, and all else in `extra`.
+    """Formats each log record as one JSON object.
+
+    The fields are `time`, `level`, `event` (null for most records), `member`, `message`, and `extra` with all other
+    attributes.
 
     Args:
-        member: whose log it is. One that a line speaks of is in `extra`.
-        settings: as for TextFormatter.
+        member: The id of the member that writes the log. If a record refers to another member, that id is in `extra`.
+        settings: The subcommand's settings. Their Python names in messages are replaced with flags.
     """
 
     def __init__(self, member: str, settings: Sequence[Setting] = ()) -> None:
@@ -433,8 +469,9 @@ def _is_bug(record: logging.LogRecord) -> bool:
 
 
 def log_to_stderr(level: str, formatter: logging.Formatter) -> None:
-    """Have all that is logged written there, from this level on. No write to stderr or stdout blocks afterwards."""
-    from copycat.cli.output import StderrHandler, write_in_background  # here, because few commands run for long
+    """Send log records of `level` and above to stderr, and make writes to stderr and stdout non-blocking."""
+    # Imported lazily, because only long-running commands need it.
+    from copycat.cli.output import StderrHandler, write_in_background
 
     write_in_background(formatter)
     handler = StderrHandler()
@@ -444,8 +481,10 @@ def log_to_stderr(level: str, formatter: logging.Formatter) -> None:
 
 @contextmanager
 def quiet() -> Iterator[None]:
-    """Nothing is logged meanwhile: that is for who writes programs, and people hear of it as an error. Only the warning
-    about a path that was not expanded remains."""
+    """Suppress Copycat's log output within the `with` block, except for the warning about an unexpanded path.
+
+    The log is meant for programmers. Users of the command line get an error message instead.
+    """
     log = logging.getLogger("copycat")
     level = log.level
     places = logging.getLogger("copycat.util.place")
@@ -463,10 +502,13 @@ def quiet() -> Iterator[None]:
 
 
 FAILED: Final = 1
-"""Also: it is not there."""
+"""The exit status for a failed command, including when the requested key or resource does not exist."""
 WRONG_USAGE: Final = 2
 NO_ANSWER: Final = 3
-"""The cluster cannot be reached, has no leader, or refuses: so a script can tell that from what is not there."""
+"""The exit status when the cluster is unreachable, has no leader, or refuses the request.
+
+It differs from `EXIT_FAILED` so that scripts can distinguish an outage from a missing key.
+"""
 INTERRUPTED: Final = 130
 
 _NO_ANSWER: Final = (
@@ -479,7 +521,7 @@ _NO_ANSWER: Final = (
 
 
 class Argument:
-    """An argument that is no setting, as `ArgumentParser.add_argument` takes it."""
+    """The parameters for `ArgumentParser.add_argument`, for an argument that comes only from the command line."""
 
     def __init__(self, *names: str, **described: Any) -> None:
         self.names = names
@@ -492,21 +534,21 @@ ADDRESSES = Argument("addresses", metavar="MEMBERS", nargs="?", help="the same a
 
 
 def _undecorated(_options: Namespace) -> int:
-    """Stand for the function of a subcommand until it has one."""
+    """Raise NotImplementedError. This is the default of `Subcommand.run` until a function is decorated."""
     raise NotImplementedError
 
 
 class Subcommand(Struct, frozen=True, kw_only=True):
-    """One command, `copycat NAME`: decorates the function of that name, which does the work.
+    """A decorator that turns a function into the subcommand `copycat NAME`, where NAME is the function's name.
 
-    The function is given every setting and argument, and returns the exit status. Raises CopycatError, whose message is
-    printed, for exit status 1, or 3 when it means that a cluster gave no answer.
+    The function receives all settings and arguments in one namespace, and returns the exit status. If it raises a
+    CopycatError, the message is printed and the exit status is 1, or 3 if the cluster is unavailable.
 
     Attributes:
-        summary: one line; a command without one is not listed.
-        epilog: an example, and what the exit statuses mean.
-        prefix: of the settings' names in the environment.
-        runs_program: what stands after -- is a program with its arguments, and reaches `run` as `options.program`.
+        summary: A one-line description. The help does not list a subcommand without a summary.
+        epilog: The end of the help text, with an example and the meaning of the exit statuses.
+        prefix: The prefix of the settings' environment variables.
+        runs_program: Whether the arguments after `--` are a program to run. `run` receives them as `options.program`.
     """
 
     summary: str = ""
@@ -522,13 +564,14 @@ class Subcommand(Struct, frozen=True, kw_only=True):
         return replace(self, run=run, name=run.__name__.rstrip("_").replace("_", "-"))
 
     def tell(self, error: CopycatError) -> None:
-        """Print what it says, in the words of the command line, with the flag that is at fault."""
+        """Print an error to stderr, with flags in place of Python argument names, and name the flag that caused it."""
         text = with_flags(str(error), self.settings).removeprefix(f"{self.name}: ")
         option = error.option if isinstance(error, ConfigurationError) else ""
         flag = next((f"--{each.name}" for each in self.settings if each.attribute == option), "")
         if flag not in text:
             text = f"{flag}: {text}"
-        if isinstance(error, _NO_ANSWER):  # servers have made these words, of names that users gave
+        # The message comes from a server and may contain user-supplied names, so keep it on one line.
+        if isinstance(error, _NO_ANSWER):
             from copycat.raft.protocol.rights import one_line
 
             text = one_line(text)
@@ -536,15 +579,18 @@ class Subcommand(Struct, frozen=True, kw_only=True):
 
 
 def tell(options: Namespace, text: str, facts: object, to: TextIO | None = None) -> int:
-    """Print a result at once: a text for a person, or these facts as JSON for a program. Returns the exit status 0.
+    """Print and flush a command's result: `json_value` as JSON if --json was given, and `text` otherwise.
 
     Args:
-        to: instead of stdout.
+        file: The stream to write to. None means stdout.
+
+    Returns:
+        The exit status 0.
     """
     print(json.dumps(facts) if options.json else text, file=to, flush=True)
     return 0
 
 
 def status_of(error: CopycatError) -> int:
-    """The exit status of a command that ends with this error."""
+    """Return the exit status for a command that fails with `error`."""
     return NO_ANSWER if isinstance(error, _NO_ANSWER) else FAILED

@@ -1,4 +1,4 @@
-"""`copycat completion`: what makes a shell complete the commands, and the flags of each."""
+"""`copycat completion`: prints a shell script that completes subcommands and their flags."""
 
 from argparse import ArgumentParser, Namespace
 from collections.abc import Mapping, Sequence
@@ -14,7 +14,7 @@ exit status: 0 printed; 2 wrong usage.
 """
 
 ZSH = "autoload -U +X compinit && compinit; autoload -U +X bashcompinit && bashcompinit"
-"""With this it understands what is written for bash."""
+"""The commands that let zsh use a bash completion script."""
 
 BASH = """\
 _copycat() {{
@@ -29,9 +29,9 @@ complete -o default -F _copycat copycat"""
 
 
 def words_of(parser: ArgumentParser) -> list[str]:
-    """The flags of a command, and what its arguments may be where that is fixed."""
+    """Return a subcommand's long flags, and the choices of its positional arguments."""
     words: list[str] = []
-    for action in parser._actions:  # argparse has no other way to them
+    for action in parser._actions:  # argparse has no public API for this
         if action.help != "==SUPPRESS==":
             words += [each for each in action.option_strings if each.startswith("--")]
             words += [] if action.option_strings else map(str, action.choices or ())
@@ -39,13 +39,13 @@ def words_of(parser: ArgumentParser) -> list[str]:
 
 
 def bash(words: Mapping[str, Sequence[str]]) -> str:
-    """Write the completion for bash."""
+    """Return the completion script for bash."""
     cases = "\n".join(f'        *:{name}) words="{" ".join(some)}" ;;' for name, some in words.items())
     return BASH.format(commands=" ".join(words), cases=cases)
 
 
 def fish(words: Mapping[str, Sequence[str]]) -> str:
-    """Write the completion for fish."""
+    """Return the completion script for fish."""
     lines = [f"complete -c copycat -n __fish_use_subcommand -f -a '{' '.join(words)}'"]
     for name, some in words.items():
         lines.append(f"complete -c copycat -n '__fish_seen_subcommand_from {name}' -a '{' '.join(some)}'")
@@ -58,7 +58,7 @@ def fish(words: Mapping[str, Sequence[str]]) -> str:
     arguments=(Argument("shell", choices=("bash", "zsh", "fish"), help="which shell"),),
 )
 def completion(options: Namespace) -> int:
-    """Print it."""
+    """Print the completion script for the chosen shell."""
     from copycat.cli.main import NAMES, load, make_parsers
 
     listed = [command for command in map(load, NAMES) if command.summary]

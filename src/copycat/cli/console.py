@@ -1,4 +1,4 @@
-"""`copycat console`: the page for browsers, on whichever computer, with the rights of a certificate."""
+"""`copycat console`: serves the web console on any computer, with the rights of the user's certificate."""
 
 import asyncio
 from argparse import ArgumentTypeError, Namespace
@@ -37,16 +37,16 @@ exit status: 0 interrupted; 1 it cannot listen; 2 wrong usage; 3 the cluster ref
 
 
 class PatientClient(CopycatClient):
-    """Waits for a leader for as long as it takes: the page says meanwhile why there is none."""
+    """A client whose `open` waits indefinitely for a leader, while the console shows why there is no leader."""
 
     async def open(self) -> Self:
-        """See `Copycat.open`."""
+        """Open the session without a timeout."""
         await self._session.open(None)
         return self
 
 
 class ConsoleService(Service):
-    """Serves the page until a signal comes."""
+    """Serves the web console until the process receives a signal."""
 
     def __init__(self, options: Namespace) -> None:
         super().__init__(until_eof=False)
@@ -70,7 +70,7 @@ class ConsoleService(Service):
 
 
 def _port(text: str) -> int:
-    """Raises ArgumentTypeError, whose message argparse shows."""
+    """Parse a port number for argparse, raising ArgumentTypeError if it is invalid."""
     if not (text.isascii() and text.isdigit() and int(text) <= PORT_MAX):
         raise ArgumentTypeError(f"{text!r} is no port from 0 to {PORT_MAX}")
     return int(text)
@@ -91,7 +91,7 @@ def _port(text: str) -> int:
     ),
 )
 def console(options: Namespace) -> int:
-    """Serve until a signal."""
+    """Serve the web console until the process receives a signal."""
     named(options)
     log_to_stderr("error", TextFormatter(CLUSTER))
     asyncio.run(ConsoleService(options).run())

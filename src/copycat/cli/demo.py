@@ -1,4 +1,4 @@
-"""`copycat demo`: three servers, eight clients, kill -9, and a count of what was lost."""
+"""`copycat demo`: runs three servers and eight clients, kills servers with SIGKILL, and counts lost writes."""
 
 import asyncio
 import json
@@ -49,18 +49,18 @@ exit status: 0 nothing was lost or duplicated; 1 something was, or the demo coul
 STEPS = 5
 CLIENTS = 8
 KEYS_MAX = 400_000
-"""At most so many keys in the first phase, so that reading them back stays quick."""
+"""The maximum number of keys written at full speed, so that reading them back stays quick."""
 
 FULL_BATCH = 128
 CALM_BATCH, CALM_REST_S = 8, 0.005
-"""While servers are killed the writers take it easy: what counts then is when an acknowledgement comes."""
+"""Writers are throttled while servers are killed, because only the timing of acknowledgements matters then."""
 
 SETTLE_S = 0.5
 LOOK_S = 0.1
-ASK_EVERY = 3  # looks
+ASK_EVERY = 3
 
 
-# -- the view: lines that stay, and one that changes -------------------------------------------------------------------
+# -- output: permanent lines, and one status line that is updated in place ---------------------------------------------
 
 
 BAR_WIDTH = 12
@@ -68,7 +68,7 @@ INDENT = "     "
 
 
 class View:
-    """The view that the demo speaks to. This one shows nothing, because a program listens."""
+    """The base class for displaying the demo's progress. It shows nothing itself, and is used with --json."""
 
     def __enter__(self) -> Self:
         return self
@@ -79,23 +79,23 @@ class View:
         self.live("")
 
     def step(self, number: int, text: str) -> None:
-        """A step begins."""
+        """Show the heading of a new step of the demo."""
 
     def note(self, text: str) -> None:
-        """Something to remember of this step."""
+        """Show a permanent line under the current step."""
 
     def live(self, text: str) -> None:
-        """Show this on the moving line; empty: nothing."""
+        """Replace the text of the status line, which is updated in place. An empty text clears it."""
 
     def table(self, head: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
-        """Show a table."""
+        """Show rows under the given column headings."""
 
     def end(self, text: str, *, is_good: bool) -> None:
-        """The last word."""
+        """Show the final line, which says whether any data was lost or duplicated."""
 
 
 class PlainView(View):
-    """Lines of text; the moving line only where there is a terminal to move it on."""
+    """Shows the demo's progress as plain text. The status line appears only on a terminal."""
 
     def __init__(self) -> None:
         self._moves = sys.stdout.isatty()
@@ -123,7 +123,7 @@ class PlainView(View):
 
 
 class RichView(View):
-    """The same, in colour."""
+    """Shows the demo's progress in colour, using the `rich` package."""
 
     def __init__(self) -> None:
         from rich.console import Console
@@ -170,7 +170,7 @@ class RichView(View):
 
 
 def make_view(*, for_programs: bool) -> View:
-    """Nothing for programs, colour on a terminal where rich is installed, else plain text."""
+    """Return a silent view if requested, a colour view on a terminal with `rich` installed, or a plain view."""
     if for_programs:
         return View()
     if sys.stdout.isatty():
@@ -185,12 +185,17 @@ def make_view(*, for_programs: bool) -> View:
 
 
 class DemoError(CopycatError):
-    """The demo could not run to its end."""
+    """The demo could not run to completion."""
 
 
 @dataclass(slots=True, kw_only=True)
 class DemoReport:
-    """The result. `rows` are by kind of key; `unacknowledged` counts puts that failed, or whose outcome is unknown."""
+    """The result of the demo.
+
+    Attributes:
+        rows: The counts for each workload, such as "map" or "counter".
+        unacknowledged: The number of puts that failed or whose outcome is unknown.
+    """
 
     rows: dict[str, Row] = field(default_factory=dict)
     unacknowledged: int = 0
@@ -204,16 +209,16 @@ class DemoReport:
 
     @property
     def is_good(self) -> bool:
-        """Nothing acknowledged was lost, and nothing took effect twice."""
+        """Whether writes were acknowledged, and none of them was lost or applied twice."""
         return self.total.acknowledged > 0 and self.total.lost == 0 and self.total.duplicated == 0
 
     def as_dict(self) -> dict[str, Any]:
-        """Plain values: the total's, then the rest."""
+        """Return the report as a JSON object, with the totals at the top level."""
         return {"ok": self.is_good, **asdict(self.total), **asdict(self)}
 
 
 class Demo:
-    """The five steps."""
+    """Runs the demo's five steps: start, write, kill the leader, kill all servers, and read back."""
 
     def __init__(self, cluster: LocalCluster, view: View, *, seconds: float, sabotage: bool) -> None:
         self._cluster = cluster
@@ -226,10 +231,15 @@ class Demo:
         self._jobs: list[ClientJob] = []
         self._report = DemoReport()
         self._state: dict[str, Any] = {"leader": None, "term": 0}
-        self._first_phase: tuple[float, float] | None = None  # while it lasts: its start and its length
+        # The start time and duration of the full-speed phase, while that phase lasts.
+        self._first_phase: tuple[float, float] | None = None
 
     async def run(self) -> DemoReport:
-        """All of it. Raises CopycatError when it cannot go on; every server it started may still run then."""
+        """Run all steps and return the report.
+
+        Raises:
+            CopycatError: If the demo cannot continue. The servers may still be running.
+        """
         await self._start()
         try:
             async with asyncio.TaskGroup() as tasks:
@@ -264,9 +274,11 @@ class Demo:
         loop = asyncio.get_running_loop()
         start = loop.time()
         self._first_phase = start, self._seconds
-        while loop.time() < start + self._seconds and self._tally.acknowledged < KEYS_MAX:  # noqa: ASYNC110  # a tally rings no bell
+        # No event to wait for.
+        while loop.time() < start + self._seconds and self._tally.acknowledged < KEYS_MAX:  # noqa: ASYNC110
             await asyncio.sleep(LOOK_S / 2)
-        if not self._tally.acknowledged:  # on a busy host the first writes may take as long
+        # On a busy host, the first writes may take longer than the whole phase.
+        if not self._tally.acknowledged:
             await self._wait_for_writes()
         acknowledged = self._tally.acknowledged
         passed = loop.time() - start
@@ -293,7 +305,7 @@ class Demo:
         self._view.note(f"{leader} is back, and caught up {passed:.2f} s after its start")
 
     async def _caught_up(self, late: str, leader: str) -> dict[str, Any] | None:
-        """The status of `late` if it has applied what `leader` had applied before it was asked."""
+        """Return the status of `member` if it has reached the leader's applied index, and None otherwise."""
         ahead = await ask(self._cluster.members[leader], 1.0)
         behind = await ask(self._cluster.members[late], 1.0)
         reached = behind.get("applied_index", -1) >= ahead.get("applied_index", float("inf"))
@@ -309,7 +321,7 @@ class Demo:
         self._view.note(f"all restarted; {cluster['leader']} leads term {cluster['term']}, and the writes continue")
 
     async def _wait_for_writes(self) -> None:
-        """Wait until acknowledgements come again, and a little longer."""
+        """Wait until writes are acknowledged again, and then for another `SETTLE_SECONDS`."""
         before = self._tally.acknowledged
 
         async def come() -> dict[str, Any] | None:
@@ -346,7 +358,7 @@ class Demo:
         await writer.map.put(f"key-{writer.acknowledged[0]}", "altered")
 
     async def _watch(self) -> None:
-        """Move the moving line until cancelled."""
+        """Keep updating the status line with the write rate and the current leader, until cancelled."""
         loop = asyncio.get_running_loop()
         seen: deque[tuple[float, int]] = deque(maxlen=round(1 / LOOK_S))
         while True:
@@ -372,13 +384,13 @@ class Demo:
 
 
 def bar(fraction: float) -> str:
-    """Draw how far it is, from 0 to 1, as a bar."""
+    """Return a text progress bar for a fraction between 0 and 1."""
     done = round(min(1.0, max(0.0, fraction)) * BAR_WIDTH)
     return "█" * done + "░" * (BAR_WIDTH - done)
 
 
 def show(view: View, report: DemoReport) -> None:
-    """The table at the end, and the last word."""
+    """Show the final table of results, and the verdict."""
     rows = [
         [name, *(figure(number) for number in (row.acknowledged, row.found, row.lost, row.duplicated))]
         for name, row in {**report.rows, "total": report.total}.items()
@@ -397,7 +409,7 @@ def show(view: View, report: DemoReport) -> None:
 
 
 async def play(directory: Path, view: View, *, seconds: float, sabotage: bool) -> DemoReport:
-    """Run the demo; no server is left when this returns or raises."""
+    """Run the demo, and kill all its servers afterwards, even if it fails."""
     task = asyncio.current_task()
     if task is not None:
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
@@ -409,7 +421,11 @@ async def play(directory: Path, view: View, *, seconds: float, sabotage: bool) -
 
 
 def make_directory(options: Namespace, setting: str) -> Path:
-    """Make the directory that this setting names, which has to be empty; else a temporary one. Raises SettingError."""
+    """Create the directory that the given setting names, or a temporary directory if the setting is not given.
+
+    Raises:
+        SettingError: If the directory cannot be created or is not empty.
+    """
     given: str | None = getattr(options, setting)
     if given is None:
         return Path(tempfile.mkdtemp(prefix=f"copycat-{options.command.name}-"))
@@ -431,7 +447,8 @@ def make_directory(options: Namespace, setting: str) -> Path:
     prefix="COPYCAT_DEMO_",
     arguments=(
         Argument("--json", action="store_true", help="show nothing; print the result as one JSON object"),
-        Argument("--sabotage", action="store_true", help=SUPPRESS),  # alter one value: the check must see it
+        # Corrupts one value, to test that the check notices.
+        Argument("--sabotage", action="store_true", help=SUPPRESS),
     ),
 )
 def demo(options: Namespace) -> int:
@@ -461,7 +478,7 @@ def demo(options: Namespace) -> int:
 
 
 def _first(group: BaseExceptionGroup[BaseException]) -> BaseException:
-    """The first single error in a group."""
+    """Return the first exception in a possibly nested exception group."""
     error: BaseException = group
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]

@@ -1,4 +1,4 @@
-"""`copycat export`: what the resources of a cluster hold, as lines of JSON."""
+"""`copycat export`: writes the contents of a cluster's resources as JSON Lines."""
 
 import asyncio
 import json
@@ -65,7 +65,7 @@ WORDS: Final = {
     "topics": "topics",
     "timers": "timers of your own state machines",
 }
-"""What is left out, as people call it."""
+"""The label in the summary for each category of data that an export omits."""
 
 
 @Subcommand(
@@ -78,8 +78,9 @@ WORDS: Final = {
     ),
 )
 def export(options: Namespace) -> int:
-    """Fetch the state unless there is a backup, write its lines, and say what they are."""
-    named = options.addresses or options.members  # these may be in the environment, for other commands
+    """Export a running cluster or a backup file, and print a summary."""
+    # --members does not conflict with --backup, because it may be set in the environment for other commands.
+    named = options.addresses or options.members
     if not (named or options.backup) or (options.addresses and options.backup):
         raise SettingError("name either the members: copycat export host:port,...; or a backup: --backup FILE")
     with nullcontext() if _goes_out(options) else writable(options.output) as path:
@@ -89,7 +90,7 @@ def export(options: Namespace) -> int:
 
 
 def _goes_out(options: Namespace) -> bool:
-    """Whether the lines go to stdout, as they are made."""
+    """Return whether the export is streamed to stdout instead of written to a file."""
     return not options.output or is_stdout(options.output)
 
 
@@ -127,7 +128,7 @@ def _write_out(lines: bytes) -> None:
 
 
 def describe(told: Export, options: Namespace) -> str:
-    """Describe what was exported, for a person or a program."""
+    """Format the summary of an export as text, or as JSON with --json."""
     if options.json:
         found = {"index": told.index, "resources": told.resources, "entries": told.entries, "left_out": told.left_out}
         return json.dumps({"path": options.output, **found})

@@ -1,6 +1,7 @@
-"""The files that a command is given: `-` is stdin or stdout, a link leads to a file, and a pipe is read or written.
+"""Handles FILE arguments, which may name a regular file, a symbolic link, a pipe, or `-` for stdin or stdout.
 
-Backups and exports are read more than once, and written aside until they are whole. So a stream is copied.
+Backups and exports are read more than once, and are written under a temporary name until they are complete. A stream
+supports neither, so it is copied to or from a temporary file.
 """
 
 import errno
@@ -20,14 +21,18 @@ from copycat.util.waiting import Backoff
 STREAM: Final = "-"
 
 READER_SECONDS: Final = 10.0
-"""So long a pipe may have no reader: a job of the night should fail, not hang."""
+"""How long to wait for a process to open a named pipe for reading, so that a nightly job fails rather than hangs."""
 
 
 @contextmanager
 def readable(name: str) -> Iterator[str]:
-    """The path of a file with what is at `name`; files, directories and names without either as they are.
+    """Yield a path from which the input `name` can be read repeatedly.
 
-    Raises StorageError for a stream that cannot be read.
+    A stream, such as stdin or a pipe, is first copied to a temporary file. Any other name is yielded unchanged, even if
+    it does not exist.
+
+    Raises:
+        StorageError: If the stream cannot be read.
     """
     if name != STREAM and not _is_stream(name):
         yield name
@@ -48,8 +53,14 @@ def readable(name: str) -> Iterator[str]:
 
 @contextmanager
 def writable(name: str) -> Iterator[str]:
-    """The path at which to write what is to be at `name`: where a link leads, and for a stream a new file, which is
-    copied there when the `with` ends well. Raises StorageError."""
+    """Yield the path to which the output for `name` should be written.
+
+    A symbolic link is resolved. For a stream, such as stdout or a pipe, the path is a temporary file, which is copied
+    to the stream if the `with` block succeeds.
+
+    Raises:
+        StorageError: If the stream cannot be written.
+    """
     is_out = is_stdout(name)
     if not (is_out or _is_stream(name)):
         yield os.path.realpath(name) if os.path.islink(name) else name
@@ -69,7 +80,11 @@ def writable(name: str) -> Iterator[str]:
 
 
 def _opened(name: str) -> IO[bytes]:
-    """Open a stream for writing. A pipe is, once another process reads it. Raises OSError when none does for long."""
+    """Open a stream for writing. For a named pipe, wait until another process opens it for reading.
+
+    Raises:
+        OSError: If the stream cannot be opened, or no reader appears within `PIPE_READER_TIMEOUT_SECONDS`.
+    """
     pauses = Backoff(0.05)
     until = time.monotonic() + READER_SECONDS
     while True:
@@ -87,7 +102,7 @@ def _opened(name: str) -> IO[bytes]:
 
 
 def is_stdout(name: str) -> bool:
-    """Whether this names stdout: `-`, /dev/stdout, or the file to which a shell leads it."""
+    """Return whether `name` refers to stdout: `-`, /dev/stdout, or the file to which stdout is redirected."""
     try:
         return name == STREAM or os.path.samestat(os.stat(name), os.fstat(1))
     except OSError:
@@ -95,7 +110,7 @@ def is_stdout(name: str) -> bool:
 
 
 def beside(name: str | None) -> TextIO:
-    """Return where messages go while this is written: not among what it has."""
+    """Return the stream for status messages: stderr if the output file `name` is stdout, and stdout otherwise."""
     return sys.stderr if name is not None and is_stdout(name) else sys.stdout
 
 
@@ -109,8 +124,11 @@ def _is_stream(name: str) -> bool:
 
 @contextmanager
 def _aside(name: str) -> Iterator[str]:
-    """The path of a file that only this user can read, for as long as it is needed. Errors call it by this name."""
-    from copycat.portable.exporting import temporary_directory  # here, for it brings what few commands need
+    """Yield a path in a private temporary directory, which is removed afterwards.
+
+    If the `with` block raises a CopycatError, the temporary path in its message is replaced with `name`.
+    """
+    from copycat.portable.exporting import temporary_directory  # imported lazily: few commands need it
 
     with temporary_directory() as directory:
         path = str(Path(directory) / "file")

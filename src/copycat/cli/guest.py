@@ -1,4 +1,4 @@
-"""Connects a command to a directory that programs share, through the process that holds it."""
+"""Connects a command to a shared data directory, through the process that serves the directory."""
 
 import os
 from collections.abc import AsyncIterator, Sequence
@@ -20,7 +20,13 @@ from copycat.util.address import Address
 
 
 class VisitorTransport:
-    """A `Transport` to the holder of a shared directory, without ever holding it; `beyond` reaches other members."""
+    """A `Transport` that reaches the process serving a shared directory through its Unix socket.
+
+    It never serves the directory itself.
+
+    Args:
+        network: The transport for all other addresses, such as those of other members.
+    """
 
     def __init__(self, directory: str, beyond: Transport) -> None:
         self._socket = UnixTransport(f"{directory}/{SOCKET_FILE}")
@@ -30,20 +36,20 @@ class VisitorTransport:
     async def connect(
         self, address: Address, hello: bytes, handler: FrameHandler, *, timeout: float = 5.0
     ) -> Connection:
-        """See `Transport.connect`."""
+        """Connect through the Unix socket if `address` means the serving process, and over the network otherwise."""
         way: Transport = self._socket if address in self._doors else self._beyond
         return await way.connect(address, hello, handler, timeout=timeout)
 
     async def listen(self, address: Address, accept: Accept, handler: FrameHandler) -> Server:
-        """See `Transport.listen`."""
+        """Listen on the network transport."""
         return await self._beyond.listen(address, accept, handler)
 
     def statistics(self) -> TransportStatistics:
-        """A snapshot of the counters."""
+        """Return the combined counters of the Unix and network transports."""
         return self._socket.statistics() + self._beyond.statistics()
 
     async def close(self) -> None:
-        """Close everything that was dialled. Harmless when repeated."""
+        """Close both underlying transports. It is safe to call this twice."""
         await self._socket.close()
         await self._beyond.close()
 
@@ -52,11 +58,17 @@ class VisitorTransport:
 async def sharing(
     directory: str, beyond: Transport, resources: Sequence[str]
 ) -> AsyncIterator[tuple[tuple[Member, ...], dict[str, Any]]]:
-    """Reach servers as `holder_of_shared` does. Meanwhile the directory is open here as in the programs that share it:
-    the one that holds it may end, and there may be none.
+    """Open a shared directory, and yield the members and client arguments for connecting to its serving process.
 
-    The command has a session of its own, which no other process ends early when this one is killed: what runs under a
-    lock may live a moment longer. Raises SettingError for a directory of something else; as `copycat.open`.
+    The command opens the directory like any program that shares it, so it can serve the directory itself if no other
+    process does, or if the serving process exits.
+
+    The command then uses a separate session, which other processes do not end early if this process is killed. This
+    matters because a program that runs under a lock may outlive the command for a moment. Errors from `copycat.open`
+    propagate.
+
+    Raises:
+        SettingError: If the directory contains files that are not Copycat's.
     """
     _require_data(directory)
     async with AsyncExitStack() as stack:
@@ -64,7 +76,8 @@ async def sharing(
             with quiet():
                 await stack.enter_async_context(open(directory, shared=True, resources=resources_of(resources)))
             way = _way(directory, beyond)
-        except (DirectoryInUseError, ForeignDirectoryError) as error:  # such as that of a member of a cluster
+        # For example, the directory belongs to a member of a cluster.
+        except (DirectoryInUseError, ForeignDirectoryError) as error:
             if holder_of(f"{directory}/{LOCK_FILE}") is None:
                 raise ConnectError(
                     f"no process of this host has {directory} open, and a command cannot hold it: {error}"
@@ -74,7 +87,7 @@ async def sharing(
 
 
 def _require_data(directory: str) -> None:
-    """An empty directory may become one of Copycat's."""
+    """Raise SettingError unless the directory is empty or is a Copycat data directory."""
     try:
         is_other = not os.path.exists(f"{directory}/{LOCK_FILE}") and set(os.listdir(directory)) - {GITIGNORE_FILE}
     except OSError as error:
@@ -84,8 +97,11 @@ def _require_data(directory: str) -> None:
 
 
 def holder_of_shared(directory: str, beyond: Transport) -> tuple[tuple[Member, ...], dict[str, Any]]:
-    """Find the servers of a directory, as `servers_of` does. Raises ConnectError when no process has it open,
-    or the one that has does not share it."""
+    """Return the members and client arguments for connecting to the process that serves a shared directory.
+
+    Raises:
+        ConnectError: If no process has the directory open, or that process does not share it.
+    """
     lock = f"{directory}/{LOCK_FILE}"
     try:
         holder = holder_of(lock)

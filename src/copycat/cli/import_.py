@@ -1,4 +1,4 @@
-"""`copycat import`: the lines of an export into a cluster."""
+"""`copycat import`: writes the contents of an export file into a cluster."""
 
 import asyncio
 import os
@@ -60,7 +60,7 @@ AGAIN: Final = "Run the same command again to continue: what is written twice is
 
 
 class ImportProgress:
-    """Tells a person at a terminal how far it is."""
+    """Counts the imported entries, and shows the count on stderr if that is a terminal."""
 
     def __init__(self) -> None:
         self.written = 0
@@ -86,14 +86,15 @@ class ImportProgress:
     ),
 )
 def import_(options: Namespace) -> int:
-    """Read all of it, write it, and say what was written."""
+    """Verify the export file, import it into the cluster, and print a summary."""
     named(options)
     if options.merge and options.replace:
         raise SettingError("give either --merge or --replace: the entries that are there stay, or they go")
     progress = ImportProgress()
     try:
         with quiet(), readable(options.file) as source:
-            if not os.path.exists(source):  # found out now, and not when a server has answered
+            # Fail early, before connecting to a server.
+            if not os.path.exists(source):
                 raise StorageError(f"{source} cannot be read: No such file or directory")
             done = asyncio.run(_import(options, source, progress))
     except KeyboardInterrupt:

@@ -1,4 +1,4 @@
-"""`copycat inspect`: what is in a data directory or a backup, whether it is sound, and what to do if it is not."""
+"""`copycat inspect`: shows the contents of a data directory or a backup, verifies it, and advises on damage."""
 
 import json
 from argparse import Namespace
@@ -7,7 +7,7 @@ from dataclasses import asdict
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from struct import error as StructError  # noqa: N812  # a class
+from struct import error as StructError  # noqa: N812  # it is a class
 from typing import Any
 
 import msgspec
@@ -64,7 +64,7 @@ MACHINE_SETTINGS = (
         help="the one state machine of servers that serve no resources (RaftServer)",
     ),
 )
-"""Of every command that computes a state from files."""
+"""The settings that name the user's state machines, for commands that rebuild the state from files."""
 
 EPILOG = """\
 example: copycat inspect data/a
@@ -85,7 +85,7 @@ exit status: 0 no damage; 1 something is damaged, or was not found; 2 wrong usag
 """
 
 OF_A_MEMBER = (LOCK_FILE, GITIGNORE_FILE, *FILE_NAMES)
-"""With segments of the log, what a data directory holds beside snapshots: nothing that is looked into alone."""
+"""Files in a data directory that cannot be inspected on their own. The same applies to log segments."""
 
 
 @Subcommand(
@@ -107,7 +107,7 @@ OF_A_MEMBER = (LOCK_FILE, GITIGNORE_FILE, *FILE_NAMES)
     ),
 )
 def inspect(options: Namespace) -> int:
-    """Look, and print what was found."""
+    """Print an overview of a data directory or a backup, its log records, or its state at an index."""
     if options.resource is not None and options.at is None:
         raise SettingError("--resource goes with --at: of which index?")
     if options.records is not None and options.at is not None:
@@ -127,7 +127,12 @@ def inspect(options: Namespace) -> int:
 
 
 def machines_of_options(options: Namespace) -> MakeMachines:
-    """Return the machines that the servers ran. Raises SettingError and ConfigurationError."""
+    """Return a factory for the state machines that --resources or --machine names.
+
+    Raises:
+        SettingError: If both settings are given.
+        ConfigurationError: If a class cannot be loaded, or is not a state machine.
+    """
     if options.machine is None:
         return machines_for(resources_of(options.resources))
     if options.resources:
@@ -143,7 +148,12 @@ def _single(kind: type[StateMachine], context: ReplicaContext, codec: ValueCodec
 
 
 def find(disk: ReadOnlyDisk, where: str) -> Inspection:
-    """Look at a directory or a file. Raises: ConfigurationError if it is neither; StorageError."""
+    """Inspect a data directory, or a snapshot or backup file.
+
+    Raises:
+        ConfigurationError: If `where` is none of these.
+        StorageError: If it cannot be read.
+    """
     path = Path(where)
     try:
         if path.is_file():
@@ -164,7 +174,7 @@ def find(disk: ReadOnlyDisk, where: str) -> Inspection:
 
 
 def as_dict(found: Inspection, configuration: Configuration | None, configuration_index: int) -> dict[str, Any]:
-    """All that was found."""
+    """Return the result of an inspection as a JSON object."""
     metadata = found.metadata
     return {
         "path": found.where,
@@ -212,7 +222,7 @@ def as_dict(found: Inspection, configuration: Configuration | None, configuratio
 
 
 def describe(seen: Mapping[str, Any]) -> str:
-    """The same for a person."""
+    """Format the result of `inspection_as_dict` as text."""
     parts = [seen["path"]]
     metadata = seen["metadata"]
     configuration = seen["configuration"]
@@ -290,7 +300,7 @@ def _records(disk: ReadOnlyDisk, found: Inspection, options: Namespace) -> None:
 
 
 def _calls(disk: ReadOnlyDisk, found: Inspection, options: Namespace, first: int, last: int | None) -> dict[int, str]:
-    """By index, what was called of resources of one's own, and what came of it: known once the log is applied."""
+    """Replay the log, and return the call and result of each command to a user-defined resource, by log index."""
     executor = oldest_state(found, machines_of_options(options), Serializer())
     calls: dict[int, str] = {}
     for each in answers(disk, found, executor):
@@ -302,7 +312,7 @@ def _calls(disk: ReadOnlyDisk, found: Inspection, options: Namespace, first: int
 
 
 def _range(wanted: str, found: Inspection) -> tuple[int, int | None]:
-    """FROM, or FROM:TO; nothing: all."""
+    """Parse FROM or FROM:TO into the first and last index. An empty string means the whole log."""
     first, _, last = wanted.partition(":")
     if not all(part == "" or part.isdecimal() for part in (first, last)):
         raise SettingError(f"--records {wanted}: write FROM or FROM:TO, of indices")
@@ -314,7 +324,7 @@ def _range(wanted: str, found: Inspection) -> tuple[int, int | None]:
 
 
 def block_as_dict(block: Block) -> dict[str, Any]:
-    """One record."""
+    """Return one block of the log as a JSON object."""
     return {
         "first_index": block.first_index,
         "last_index": block.last_index,
@@ -337,7 +347,7 @@ def _items(block: Block) -> list[str]:
 
 
 def _item(item: Item) -> str:
-    """One item in words."""
+    """Return a one-line description of an item in a log block, such as a batch of commands or a keep-alive."""
     kind, session, sequence, ack, count, blob = item
     if kind == ItemKind.COMMANDS:
         return f"{count} commands of session {session}, {sequence} to {sequence + count - 1}, {len(blob)} bytes"
@@ -370,7 +380,7 @@ def _item(item: Item) -> str:
 
 
 def describe_block(seen: Mapping[str, Any]) -> str:
-    """The same for a person, a line and one for each item."""
+    """Format the result of `block_as_dict` as text: a header line, and one line for each item."""
     first = seen["first_index"]
     last = seen["last_index"]
     span = str(first) if first == last else f"{first} to {last}"
@@ -408,7 +418,7 @@ def _index(given: str) -> int:
 
 
 def describe_state(seen: Mapping[str, Any]) -> str:
-    """The state at an index, or of one resource, for a person."""
+    """Format the list of resources at a log index, or the state of one resource, as text."""
     head = f"at index {seen['index']}, log time {seen['log_time_ms']} ms"
     if "state" in seen:
         return f"{head}:\n{json.dumps(seen['state'], indent=2, ensure_ascii=False)}"
@@ -421,13 +431,13 @@ def describe_state(seen: Mapping[str, Any]) -> str:
 
 
 class StateViews:
-    """Shows the machines of a replica, as JSON values."""
+    """Exposes a replica's resources, sessions and state as JSON values."""
 
     def __init__(self, executor: LogExecutor) -> None:
         self._executor = executor
 
     def resources(self) -> list[dict[str, Any]]:
-        """Every resource: `path`, `type`, `version`, `id`, and `size_bytes` of its encoded state."""
+        """Return each resource's `path`, `type`, `version` and `id`, and the `size_bytes` of its encoded state."""
         return [
             {"path": path, "type": host.machine.type_name, "version": host.machine.type_version, "id": host.target}
             | {"size_bytes": sum(len(part) for part in host.snapshot())}
@@ -435,7 +445,7 @@ class StateViews:
         ]
 
     def sessions(self) -> list[dict[str, Any]]:
-        """Every open session."""
+        """Return a JSON object for each open session."""
         return [
             {
                 "id": each.id,
@@ -449,18 +459,22 @@ class StateViews:
         ]
 
     def state(self, path: str) -> Any:
-        """The state of the resource at `path`; "" for the only state machine. Raises KeyError."""
+        """Return the state of the resource at `path`. For a server with a single state machine, the path is "".
+
+        Raises:
+            KeyError: If there is no such resource.
+        """
         host = self._hosts()[path]
         parts = [*host.snapshot()]
         kind = KINDS.get(host.machine.type_name)
-        is_declared = type(host.machine).snapshot is StateMachine.snapshot  # by annotated attributes
+        is_declared = type(host.machine).snapshot is StateMachine.snapshot  # the state consists of annotated attributes
         if kind is None and not is_declared:
             return [plainly(show_value, part) for part in parts]
         decoded = map(self._executor.machines.codec.decode_state, parts)
         return {name: plainly(show_value, value) for name, value in decoded} if kind is None else kind.state([*decoded])
 
     def _hosts(self) -> dict[str, MachineHost]:
-        """By path; a machine that is no catalog is the only one there is."""
+        """Return the host of each state machine by resource path. A single state machine has the path ""."""
         hosts = self._executor.machines.hosts
         catalog = hosts[CATALOG]
         if catalog.machine.type_name != "copycat.catalog":

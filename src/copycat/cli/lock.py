@@ -79,14 +79,18 @@ SETTINGS = (
 )
 
 NOT_FREE, FAILED, NOT_RUNNABLE, NOT_FOUND = 124, 125, 126, 127
-"""Exit statuses that are not the program's, as `timeout` and `env` have them."""
+"""The exit statuses of `copycat lock` itself, as opposed to its program. They follow `timeout` and `env`."""
 
 SIGNALLED: Final = 128
-"""And the number of the signal that ended the program, as shells have it."""
+"""If a signal kills the program, the exit status is this number plus the signal's number, as in shells."""
 
 TIMES: Final = 3
-"""A session is kept alive three times in its timeout. So without any trouble it is certain for 0.6 of that, and for
-twice --kill-after: what is left over is how long a cluster may take to find a new leader."""
+"""The minimum ratio of --session-timeout to --kill-after.
+
+A client sends three keep-alives per session timeout. In normal operation, the session is therefore always guaranteed
+for another 0.6 of its timeout, or about twice --kill-after. Stopping the program takes up to --kill-after, and the
+remainder is the time that the cluster may take to elect a new leader.
+"""
 
 EPILOG = """\
 example: copycat lock invoices --members 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003 -- ./nightly.sh --all
@@ -110,7 +114,7 @@ be run; 127 it does not exist; 2 wrong usage.
     arguments=(Argument("name", metavar="NAME -- PROGRAM ...", help="the path of the lock, and what to run"),),
 )
 def lock(options: Namespace) -> int:
-    """Wait, run the program, and tell how it ended."""
+    """Acquire the lock, run the program, and return its exit status."""
     named(options)
     if options.session_timeout < TIMES * options.kill_after:
         raise SettingError(
@@ -119,7 +123,8 @@ def lock(options: Namespace) -> int:
         )
     if not options.program:
         raise SettingError(f"say what to run, after --: copycat lock {options.name} -- ./nightly.sh")
-    write_in_background(logging.Formatter())  # or a full stderr keeps the program running after the lock is lost
+    # Otherwise a blocked write to stderr could keep the program running after the lock is lost.
+    write_in_background(logging.Formatter())
     try:
         with quiet():
             return asyncio.run(_Holder(options).run())
@@ -131,13 +136,17 @@ def lock(options: Namespace) -> int:
 
 
 ENDING: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
-"""What ends this process while it waits for the lock."""
+"""The signals that terminate this process while it waits for the lock."""
 
 TO_ALL: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGTSTP, signal.SIGWINCH)
-"""What a terminal sends to a whole group; SIGTERM likewise, because a shell that waits does not pass it on."""
+"""The signals that are forwarded to the program's whole process group.
+
+A terminal sends these to a whole group, too. SIGTERM is included because a shell that waits for a child does not
+forward it.
+"""
 
 TO_IT: Final = (signal.SIGUSR1, signal.SIGUSR2)
-"""What means something to some programs, and ends those that do not expect it."""
+"""The signals that are forwarded only to the program, because they would kill children that do not expect them."""
 
 PASSED_ON: Final = (*TO_ALL, *TO_IT, signal.SIGCONT)
 
@@ -145,7 +154,7 @@ NOTICE_SECONDS: Final = 1.0
 
 
 class _Holder:
-    """Holds the lock while the program runs."""
+    """Acquires the lock, and holds it while the program runs."""
 
     def __init__(self, options: Namespace) -> None:
         self._options = options
@@ -154,7 +163,11 @@ class _Holder:
         self._stopped_by: Signals | None = None
 
     async def run(self) -> int:
-        """The exit status. Raises what kept it from running, or from holding until the end."""
+        """Run the program under the lock, and return the exit status.
+
+        Raises:
+            CopycatError: If the lock cannot be acquired, or is lost before the program exits.
+        """
         self._task = asyncio.current_task()
         self._listen(ENDING)
         try:
@@ -176,7 +189,8 @@ class _Holder:
         ):
             held = await self._wait(shell, stack)
             given = {"COPYCAT_TOKEN": f"{held.token}", GUARD.variable(PREFIX): f"{options.name}:{held.token}"}
-            self._listen(PASSED_ON)  # before it starts: who is suspended must not leave it running
+            # Install the handlers before the program starts, so that suspending this process also suspends the program.
+            self._listen(PASSED_ON)
             try:
                 program = Program(options.program, os.environ | given, options.kill_after)
             except OSError as error:
@@ -193,7 +207,11 @@ class _Holder:
                 program.close()
 
     async def _see_through(self, program: "Program", shell: Shell) -> int:
-        """Wait for the end of the program. Raises LockLostError when there is just enough time left to end it."""
+        """Wait for the program to exit, and return its exit status.
+
+        Raises:
+            LockLostError: If the session may expire so soon that there is only just enough time to stop the program.
+        """
         patience = self._options.kill_after
         while (certain := shell.certain_for) > patience:
             status = await program.wait(certain - patience)
@@ -203,7 +221,11 @@ class _Holder:
         raise LockLostError(f"{shell.why_no_contact}; another may have {self._options.name!r} {when}")
 
     async def _wait(self, shell: Shell, stack: AsyncExitStack) -> Grant:
-        """Wait for the grant, which is held until the stack is left. Raises LockTimeoutError when time is up."""
+        """Wait for the lock, and hold it until `stack` is closed.
+
+        Raises:
+            LockTimeoutError: If --timeout expires first.
+        """
         loop = asyncio.get_running_loop()
         timeout = self._options.timeout
         until = None if timeout is None else loop.time() + timeout
@@ -214,13 +236,17 @@ class _Holder:
                 rest = None if until is None else max(0.0, until - loop.time())
                 try:
                     return await stack.enter_async_context(scope(timeout=rest))
-                except (SessionExpiredError, LostError):  # with it the place in line was lost: the next one waits again
+                # The position in the wait queue was lost with the session, so wait again in a new session.
+                except (SessionExpiredError, LostError):
                     continue
         finally:
             notice.cancel()
 
     async def _scopes(self, shell: Shell) -> Callable[..., HeldScope[Any]]:
-        """Return a function that makes a scope for what is at the path; there is a lock or a semaphore afterwards."""
+        """Return the method that acquires the resource, such as `lock.hold` or `election.lead`.
+
+        If there is no resource at the path, create a lock, or a semaphore if --limit is given.
+        """
         path = self._options.name
         limit = self._options.limit
         if await entry_at(shell, path) is None:
@@ -245,16 +271,17 @@ class _Holder:
             print(f"copycat lock: waiting for {self._options.name!r}", file=sys.stderr)
 
     def _listen(self, signals: Iterable[Signals]) -> None:
-        """Hear these, but for those that are ignored, as `nohup` has it."""
+        """Handle the given signals, except for signals that are already ignored, for example because of `nohup`."""
         for number in signals:
             if signal.getsignal(number) is not signal.SIG_IGN:
                 asyncio.get_running_loop().add_signal_handler(number, self._hear, number)
 
     def _hear(self, number: Signals) -> None:
-        """Pass it on; without a program, end."""
+        """Forward a signal to the program. If no program is running, a terminating signal cancels the command."""
         if self._running is not None:
             program, held = self._running
-            if number != signal.SIGCONT or not held.lost:  # who was suspended for too long does not go on
+            # Do not resume a program whose lock was lost while it was suspended.
+            if number != signal.SIGCONT or not held.lost:
                 program.send(number)
         elif number in ENDING and self._task is not None:
             self._stopped_by = number
@@ -262,20 +289,24 @@ class _Holder:
 
 
 DEFAULTS: Final = (signal.SIGPIPE, signal.SIGXFSZ, signal.SIGTTOU)
-"""What Python ignores, and this module; a program that is started would, too."""
+"""The signals that Python or this module ignores. A child process would inherit that, so they are reset for it."""
 
 
 class Program:
-    """The program that runs while the lock is held, from the start on.
+    """The child process that runs while the lock is held. The constructor starts it.
 
-    The program and all that it starts are one process group, so that all of it can be ended. The terminal belongs to
-    the group of this process, as the shell set it. When the program uses the terminal, the kernel stops it, and this
-    process hands the terminal over. So the program may ask for a password, and a pager behind a pipe works as well.
+    The program and its descendants form one process group, so that they can be terminated together. The terminal
+    initially belongs to this process's group, as the shell arranged. When the program uses the terminal, the kernel
+    stops it, and this process makes it the foreground group. The program can therefore prompt for a password, and a
+    pager at the end of a pipe works as well.
 
-    Made on an event loop of the main thread. Raises OSError when it cannot be started.
+    Create it on an event loop in the main thread.
 
     Args:
-        patience: seconds from SIGTERM to SIGKILL, when it has to end.
+        grace_seconds: The time between SIGTERM and SIGKILL when the program must be terminated.
+
+    Raises:
+        OSError: If the program cannot be started.
     """
 
     def __init__(self, arguments: list[str], environment: Mapping[str, str], patience: float) -> None:
@@ -283,7 +314,8 @@ class Program:
         self._loop = asyncio.get_running_loop()
         self._terminal: int | None = None
         self._is_suspended = False
-        signal.signal(signal.SIGTTOU, signal.SIG_IGN)  # else handing the terminal over would stop this process
+        # Otherwise changing the terminal's foreground group would stop this process.
+        signal.signal(signal.SIGTTOU, signal.SIG_IGN)
         self._guard = _Guard(patience)
         try:
             self._pid = os.posix_spawnp(arguments[0], arguments, environment, setpgroup=0, setsigdef=DEFAULTS)
@@ -291,17 +323,17 @@ class Program:
             self._guard.dismiss()
             raise
         self._guard.begin(self._pid)
-        with suppress(OSError):  # without a terminal
+        with suppress(OSError):  # there may be no terminal
             self._terminal = os.open("/dev/tty", os.O_RDWR | os.O_CLOEXEC)
         self._ended = on_own_thread(self._see_through, "copycat-program")
 
     @property
     def is_running(self) -> bool:
-        """Whether it has not ended yet."""
+        """Whether the program has not exited yet."""
         return not self._ended.done()
 
     def send(self, number: Signals) -> None:
-        """Pass a signal on."""
+        """Send a signal to the program's process group, or only to the program for SIGUSR1 and SIGUSR2."""
         if number in (signal.SIGTSTP, signal.SIGCONT):
             self._is_suspended = number == signal.SIGTSTP
         try:
@@ -313,7 +345,7 @@ class Program:
             pass
 
     def close(self) -> None:
-        """Close a program that has ended. The terminal is this process's again, if the program had it."""
+        """Stop the watchdog and take back the terminal, after the program has exited."""
         self._guard.dismiss()
         if self._terminal is not None:
             self._pass_terminal((self._pid,), os.getpgrp())
@@ -321,9 +353,11 @@ class Program:
             self._terminal = None
 
     async def wait(self, seconds: float | None = None) -> int | None:
-        """Wait until it has ended: its exit status, or 128 and the number of the signal that ended it.
+        """Wait for the program to exit.
 
-        None: it has not within so many seconds.
+        Returns:
+            The exit status, 128 plus the signal's number if a signal killed the program, or None if the program is
+            still running after `seconds`.
         """
         await asyncio.wait([self._ended], timeout=seconds)
         if not self._ended.done():
@@ -332,9 +366,9 @@ class Program:
         return status if status >= 0 else SIGNALLED - status
 
     async def end(self) -> None:
-        """Have it end with all that it started: by SIGTERM, and when its time is up by SIGKILL.
+        """Terminate the program's process group with SIGTERM, followed by SIGKILL after the grace period.
 
-        A caller that is cancelled meanwhile waits all the same.
+        Cancellation is deferred until the program has exited.
         """
         self.send(signal.SIGTERM)
         self.send(signal.SIGCONT)  # it may be stopped
@@ -354,17 +388,20 @@ class Program:
             raise cancelled
 
     def _is_there(self) -> bool:
-        """Whether any of the group is left."""
+        """Return whether any process of the program's process group still exists."""
         try:
             os.killpg(self._pid, 0)
         except ProcessLookupError:
             return False
-        except PermissionError:  # macOS says so of those that have ended
+        except PermissionError:  # macOS raises this for processes that have exited
             pass
         return True
 
     def _see_through(self) -> int:
-        """On a thread: how it ended."""
+        """Block until the program exits, and return its wait status.
+
+        This runs on its own thread, and notifies the event loop whenever a signal stops the program.
+        """
         while True:
             _, status = os.waitpid(self._pid, os.WUNTRACED)
             if not os.WIFSTOPPED(status):
@@ -372,36 +409,48 @@ class Program:
             self._loop.call_soon_threadsafe(partial(self._stopped, os.WSTOPSIG(status)))
 
     def _stopped(self, number: int) -> None:
-        """The terminal has stopped it. Who was stopped by a person, with SIGSTOP, is left alone."""
+        """Handle job control after the signal `number` has stopped the program.
+
+        If the program needs the terminal, give it the terminal and resume it. Otherwise stop this process's group, too.
+        A program that a user stopped with SIGSTOP is left alone.
+        """
         if number in (signal.SIGTTIN, signal.SIGTTOU) and self._pass_terminal((os.getpgrp(), self._pid), self._pid):
             is_suspended = self._is_suspended
             self.send(signal.SIGCONT)
-            if is_suspended:  # while it was stopped already; SIGCONT has taken that back
+            # SIGTSTP arrived while the program was already stopped, and SIGCONT has discarded it.
+            if is_suspended:
                 self.send(signal.SIGTSTP)
         elif number != signal.SIGSTOP and self._terminal is not None:
-            # As the terminal stops a whole job; the shell tells, and continues it.
+            # Stop the whole job, as the terminal would. The shell reports that, and can resume the job.
             self._pass_terminal((self._pid,), os.getpgrp())
             os.killpg(os.getpgrp(), signal.SIGSTOP)
 
     def _pass_terminal(self, owners: tuple[int, ...], heir: int) -> bool:
-        """Give a group the terminal, if it is one of the owners' now. Whether it was."""
+        """Make `new_group` the terminal's foreground process group, if the current foreground group is in `owners`.
+
+        Returns:
+            Whether the terminal was handed over.
+        """
         if self._terminal is None:
             return False
         try:
             if os.tcgetpgrp(self._terminal) not in owners:
                 return False
             os.tcsetpgrp(self._terminal, heir)
-        except OSError:  # it was closed
+        except OSError:  # the terminal was closed
             return False
         return True
 
 
 WATCHMAN: Final = 'read -r group && { read -r _; kill -s TERM -- "-$group"; sleep "$1"; kill -s KILL -- "-$group"; }'
-"""Reads which group it is, then waits for the end of the pipe."""
+"""A shell script that reads a process group id from stdin, waits for end of file, and then kills that group."""
 
 
 class _Guard:
-    """Ends a group of processes when this process is killed: a small shell waits at the other end of a pipe."""
+    """Terminates the program's process group if this process is killed.
+
+    A small shell script waits for end of file on a pipe that only this process writes to.
+    """
 
     def __init__(self, patience: float) -> None:
         end, self._mine = os.pipe()
@@ -422,11 +471,11 @@ class _Guard:
             os.close(end)
 
     def begin(self, group: int) -> None:
-        """From now on it guards this group."""
+        """Send the watchdog the id of the process group to terminate."""
         os.write(self._mine, b"%d\n" % group)
 
     def dismiss(self) -> None:
-        """There is nothing left to guard."""
+        """Kill the watchdog process without affecting the program's process group."""
         os.kill(self._pid, signal.SIGKILL)
         os.waitpid(self._pid, 0)
         os.close(self._mine)

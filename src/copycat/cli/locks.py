@@ -1,5 +1,8 @@
-"""The commands about what sessions hold: `locks` shows who holds and who waits, `release` takes it from a holder that
-hangs, and `queue` shows the items of a queue."""
+"""The commands `locks`, `release` and `queue`.
+
+`locks` lists holders and waiters, `release` takes a lock away from a hung holder, and `queue` lists the items of a
+queue.
+"""
 
 import asyncio
 from argparse import Namespace
@@ -43,11 +46,13 @@ SHOWN_MAX: Final = 3
 
 
 class PathClaims(NamedTuple):
-    """The claims at a path, held and waiting. Of many, only the first are in the lists.
+    """The holders and waiters of one lock, election or semaphore.
 
     Attributes:
-        holding: None where this user may not know.
-        waiting: None where this user may not know.
+        holding: The number of holders, or None if the user may not read the resource.
+        waiting: The number of waiters, or None if the user may not read the resource.
+        holders: The requests of the holders. A long list is truncated.
+        line: The requests in the wait queue. A long list is truncated.
     """
 
     path: str
@@ -68,7 +73,7 @@ class PathClaims(NamedTuple):
     ),
 )
 def locks(options: Namespace) -> int:
-    """List them."""
+    """Print each lock, election and semaphore with its holders and waiters."""
     found, names, scope = run_in_session(options, _list)
     if options.json:
         for each in found:
@@ -83,7 +88,7 @@ def locks(options: Namespace) -> int:
 
 
 def describe(claims: PathClaims, names: Mapping[int, str]) -> list[str]:
-    """A row for a person."""
+    """Return the table row for one lock: its path, type, holders and waiters."""
 
     def who(session: int, age_ms: int) -> str:
         return names.get(session, f"session {session}") + _since(age_ms)
@@ -125,7 +130,7 @@ def _as_dict(claim: list[int], names: Mapping[int, str]) -> dict[str, Any]:
 
 
 async def _list(shell: Shell, options: Namespace) -> tuple[list[PathClaims], dict[int, str], str]:
-    """Return the claims there are, the names of the sessions in them, and the scope of the list."""
+    """Return the state of each lock, the names of the sessions involved, and the qualifier for an empty listing."""
     there = [each for each in await shell.entries(options.prefix) if each.type_name in HELD]
     found: list[PathClaims] = []
     for start in range(0, len(there), CALLS_MAX):
@@ -142,7 +147,7 @@ async def _list(shell: Shell, options: Namespace) -> tuple[list[PathClaims], dic
 
 
 async def _ask(shell: Shell, listed: Listed) -> Any:
-    """None when it was deleted meanwhile."""
+    """Return the counts and lists of a lock's holders and waiters, or None if the lock was deleted in the meantime."""
     hidden: tuple[Any, ...] = None, None, [], []
     if not listed.is_readable:
         return hidden
@@ -184,7 +189,7 @@ JSON: path, token, session, name and within_ms.
     ),
 )
 def release(options: Namespace) -> int:
-    """End the session of the holder, and say whose it was."""
+    """End the session of a lock's holder, and print which client it belonged to."""
     return run_in_session(options, _release)
 
 
@@ -246,7 +251,7 @@ LIMIT = Setting(
     arguments=(Argument("path", metavar="PATH", help="the path of a queue"), JSON_LINES),
 )
 def queue(options: Namespace) -> int:
-    """List them."""
+    """Print the taken, waiting and dead-lettered items of a queue."""
     lists = run_in_session(options, _items)
     if options.json:
         for state, (_, items) in lists.items():
@@ -265,12 +270,12 @@ def queue(options: Namespace) -> int:
 
 
 class ItemState(NamedTuple):
-    """The way to show items of one state.
+    """Describes how `copycat queue` prints the items in one state: taken, waiting or dead-lettered.
 
     Attributes:
-        fields: what they have in JSON besides.
-        heads: the same for people.
-        cells: the same for people.
+        fields: The additional JSON fields for this state.
+        headings: The additional table columns for this state.
+        cells: Returns an item's cells for those columns.
     """
 
     title: str
@@ -297,7 +302,7 @@ STATES: Final = {
 
 
 async def _items(shell: Shell, options: Namespace) -> dict[str, tuple[int, Sequence[Any]]]:
-    """By state: how many items there are, and the first of them."""
+    """Return the total count and the first `options.limit` items for each state: taken, waiting and dead."""
     kind, handle = await resource_at(shell, options.path)
     if not isinstance(handle, DistributedQueue):
         raise ResourceTypeError(f"{options.path!r} is a {kind.name}, not a queue: copycat get {options.path}")

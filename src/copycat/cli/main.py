@@ -1,4 +1,7 @@
-"""The `copycat` command: reads arguments, runs one command, turns errors into a message and an exit status."""
+"""The entry point of the `copycat` command.
+
+It parses the arguments, runs one subcommand, and turns errors into a message and an exit status.
+"""
 
 import errno
 import gc
@@ -10,7 +13,7 @@ from importlib import import_module
 from keyword import iskeyword
 
 from copycat import __version__
-from copycat.cli import at_once  # noqa: F401  # first
+from copycat.cli import at_once  # noqa: F401  # imported first, for its signal handlers
 from copycat.cli.command import (
     FAILED,
     INTERRUPTED,
@@ -58,10 +61,10 @@ NAMES = {
     "bench-client": "bench_client",
     "delete": "shell",
 }
-"""Every command, in the order of the help, with the module that has a function of its name."""
+"""Maps each subcommand to the module that defines a function of the same name, in the order of `copycat --help`."""
 
 HIDDEN = ("bench-client", "delete")
-"""What only other commands start, and the former name of `remove`."""
+"""Subcommands that the help omits: one that only `copycat bench` starts, and the former name of `remove`."""
 
 ELSEWHERE = {
     "ls": "resources",
@@ -73,7 +76,7 @@ ELSEWHERE = {
     "run": "lock",
     "unlock": "release",
 }
-"""What people type who know other tools."""
+"""Maps command names from other tools to the Copycat subcommand that the error message suggests instead."""
 
 EPILOG = """\
 example: copycat demo
@@ -84,14 +87,18 @@ exit status: 0 done; 1 not found, or failed: the message says why; 2 wrong usage
 """
 
 NO_ROOM = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
-"""Where stdout leads: all other files are written by code that says which."""
+"""Error numbers that mean that a file cannot grow.
+
+If such an error reaches `main`, it comes from stdout, because the code that writes any other file reports its own
+errors.
+"""
 
 
 def program() -> int:
-    """Be the process `copycat`; returns its exit status.
+    """Run `copycat` as the process's main program, with little garbage collection, and return the exit status.
 
-    A short command makes some 30,000 objects and no garbage. Looking for it took a fifth of the CPU, mostly at the end,
-    when the interpreter does so several times.
+    A short command creates about 30,000 objects and no garbage. Garbage collection took a fifth of its CPU time, mostly
+    at exit, when the interpreter collects several times.
     """
     gc.set_threshold(100_000, *gc.get_threshold()[1:])
     try:
@@ -101,21 +108,28 @@ def program() -> int:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run `copycat` with `arguments`, None for the process's own; returns the exit status.
+    """Run the `copycat` command and return its exit status.
 
-    Raises SystemExit as argparse does: 0 after --help and --version, 2 after a usage error.
+    Args:
+        arguments: The command-line arguments. None means `sys.argv[1:]`.
+
+    Raises:
+        SystemExit: From argparse, with status 0 after --help or --version, and 2 after a usage error.
     """
     try:
         return _run(sys.argv[1:] if arguments is None else list(arguments))
-    except KeyboardInterrupt:  # also while modules are loaded
+    # This also covers an interrupt during imports.
+    except KeyboardInterrupt:
         return INTERRUPTED
 
 
 def _run(given: list[str]) -> int:
-    if given in (["version"], ["--version"]):  # without what the commands need
+    # Print the version without importing any subcommand.
+    if given in (["version"], ["--version"]):
         print(f"copycat {__version__}")
         return 0
-    # A server starts sooner, and is smaller, without what simulates clusters and draws pictures.
+    # Import only the requested subcommand. Without the simulator and the drawing code, a server starts sooner and uses
+    # less memory.
     known = [load(name) for name in NAMES if name in given[:1]]
     parser, parsers = make_parsers(known or map(load, NAMES))
     if not given:
@@ -127,7 +141,8 @@ def _run(given: list[str]) -> int:
     if "--" in given and any(each.runs_program for each in known):
         end = given.index("--")
         given, program = given[:end], given[end + 1 :]
-    if known:  # its own parser tells about a mistake with the usage of this command
+    # Use the subcommand's own parser, so that a usage error shows the usage of that subcommand.
+    if known:
         parser = parsers[given.pop(0)]
     options = read(parser, given, Namespace(program=program))
     command: Subcommand = options.command
@@ -135,14 +150,15 @@ def _run(given: list[str]) -> int:
         resolve(command.settings, options, command=command.name, prefix=command.prefix, environment=os.environ)
         status = command.run(options)
         if sys.stdout is not None:
-            sys.stdout.flush()  # here, where an error can still be reported
+            # Flush now, while an error can still be reported.
+            sys.stdout.flush()
         return status
     except SettingError as error:
         parsers[command.name].error(str(error))
     except CopycatError as error:
         command.tell(error)
         return status_of(error)
-    except BrokenPipeError:  # the reader, such as `head`, has seen enough
+    except BrokenPipeError:  # the reader, such as `head`, has closed the pipe
         _drop_output()
     except UnicodeEncodeError as error:
         lacking = error.object[error.start : error.end]
@@ -156,7 +172,7 @@ def _run(given: list[str]) -> int:
 
 
 def _no_command(given: Sequence[str]) -> str:
-    """Explain what is wrong when the first word is no command."""
+    """Return the error message for a first argument that is not a subcommand."""
     from difflib import get_close_matches
 
     first, *rest = given
@@ -173,29 +189,33 @@ def _tell_unwritten(command: Subcommand, why: str) -> None:
 
 
 def _drop_output() -> None:
-    """Have nothing flushed at exit into what does not take it."""
+    """Redirect stdout to /dev/null, so that the flush at exit does not fail again."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
 def read(parser: ArgumentParser, given: Sequence[str], options: Namespace) -> Namespace:
-    """The options that were given, which may stand between the arguments, too: `put users v --text 1.10`."""
+    """Parse the arguments, allowing options between positional arguments: `put users v --text 1.10`."""
     try:
         return parser.parse_intermixed_args(given, options)
-    except TypeError:  # argparse cannot do that where a command has commands of its own
+    except TypeError:  # intermixed parsing does not support subparsers
         return parser.parse_args(given, options)
 
 
 class _Parser(ArgumentParser):
-    """Shows an example with the usage, which alone is what people see after a mistake."""
+    """An argument parser that appends an example to the usage line, which is all that a usage error shows."""
 
     def format_usage(self) -> str:
         usage = super().format_usage()
         example, _, _ = (self.epilog or "").partition("\n\n")
-        return usage if example in usage else f"{usage}{example}\n"  # argparse may give what was made here before
+        # Argparse may return a cached usage text that already contains the example.
+        return usage if example in usage else f"{usage}{example}\n"
 
 
 class _ListOfCommands(RawDescriptionHelpFormatter):
-    """argparse indents the names of commands further than it has counted on, and breaks the line of the longest."""
+    """A help formatter that leaves enough room for the longest subcommand name.
+
+    argparse indents subcommand names further than it assumes when it measures them, and would wrap the longest line.
+    """
 
     def __init__(self, prog: str) -> None:
         super().__init__(prog)
@@ -203,14 +223,14 @@ class _ListOfCommands(RawDescriptionHelpFormatter):
 
 
 def load(name: str) -> Subcommand:
-    """The command of this name."""
+    """Import and return the subcommand with the given name."""
     function = f"{name}_" if iskeyword(name) else name.replace("-", "_")
     command: Subcommand = getattr(import_module(f"copycat.cli.{NAMES[name]}"), function)
     return command
 
 
 def make_parsers(known: Iterable[Subcommand]) -> tuple[ArgumentParser, dict[str, ArgumentParser]]:
-    """The parser of `copycat`, and those of these commands by name."""
+    """Return the top-level parser of `copycat`, and the parsers of the given subcommands by name."""
     parser = _Parser(
         prog="copycat",
         description="Your Python processes agree: replicated locks, leaders, maps and state machines.",
@@ -224,7 +244,8 @@ def make_parsers(known: Iterable[Subcommand]) -> tuple[ArgumentParser, dict[str,
         if command.summary:
             child = commands.add_parser(command.name, help=command.summary)
         else:
-            child = commands.add_parser(command.name)  # argparse lists what has a help, even an empty one
+            # Argparse lists every subcommand that has a `help`, even an empty one.
+            child = commands.add_parser(command.name)
         child.description = command.summary
         child.epilog = command.epilog
         child.formatter_class = RawDescriptionHelpFormatter

@@ -1,7 +1,7 @@
-"""Shared by all measurements: a load, the client processes that make it, what processes use, and medians.
+"""Benchmark helpers: load generation, control of client processes, CPU accounting and statistics.
 
-A client process finds its task in its arguments. It prints READY, waits for GO on stdin, and answers with one line of
-JSON. `copycat bench` and the programs in `benchmarks/` share this.
+A client process receives its job in its arguments. It prints READY, waits for GO on stdin, and prints its result as one
+line of JSON. Both `copycat bench` and the programs in `benchmarks/` use this module.
 """
 
 import asyncio
@@ -24,20 +24,20 @@ from copycat.testing.processes import clean_environment
 
 READY = "ready"
 GO = "go"
-WARM_UP_S = 0.3  # or as long as it is measured, if that is less
+WARM_UP_S = 0.3  # or the length of the measurement, if that is shorter
 
 Start = Callable[[], "Future[Any]"]
-"""Starts an operation."""
+"""A function that starts one operation and returns its future."""
 
 Figures = dict[str, Any]
-"""What was measured, by name: numbers, and None for what cannot be known here."""
+"""Measured values by name. A value is None if it cannot be measured on this system."""
 
 
 class Load:
-    """Keeps so many operations under way: each one that ends starts the next.
+    """Keeps a fixed number of operations in flight, by starting a new operation whenever one completes.
 
     Args:
-        starts: what starts an operation; where there are several, each has its share of those under way.
+        starts: Functions that each start one operation. The operations in flight are divided evenly among them.
     """
 
     def __init__(self, starts: Sequence[Start], in_flight: int) -> None:
@@ -49,7 +49,10 @@ class Load:
         self.latencies: list[float] = []
 
     async def run(self, seconds: float) -> float:
-        """Work for `seconds`; returns how long it took until the last operation ended. Raises what one raises."""
+        """Generate load for `seconds`, and return the elapsed time until the last operation completed.
+
+        If an operation fails, raise its error.
+        """
         self._over = asyncio.get_running_loop().create_future()
         self.latencies = []
         began = time.perf_counter()
@@ -85,7 +88,7 @@ class Load:
 
 
 async def bear(load: Load, seconds: float) -> Figures:
-    """Warm up, say READY, wait for GO, and measure."""
+    """Warm up, wait for the parent's start signal, and return the latencies and CPU time of one measured run."""
     await load.run(min(WARM_UP_S, seconds))
     await told_to_go()
     cpu = time.process_time()
@@ -95,7 +98,11 @@ async def bear(load: Load, seconds: float) -> Figures:
 
 
 async def told_to_go() -> None:
-    """Say READY and wait for GO. Raises CopycatError when its parent has ended."""
+    """Print READY, and wait until the parent process sends GO on stdin.
+
+    Raises:
+        CopycatError: If the parent process has exited.
+    """
     print(READY, flush=True)
     heard = await asyncio.to_thread(sys.stdin.readline)
     if heard.strip() != GO:
@@ -103,7 +110,7 @@ async def told_to_go() -> None:
 
 
 def summary(latencies: Sequence[float]) -> Figures:
-    """Return how many there were, and their median, 99th and 99.9th percentile in milliseconds."""
+    """Return the number of latencies, and their median, 99th and 99.9th percentiles in milliseconds."""
     ordered = sorted(latencies)
     return {
         "count": len(ordered),
@@ -114,11 +121,11 @@ def summary(latencies: Sequence[float]) -> Figures:
 
 
 def percentile(ordered: Sequence[float], per_mille: int) -> float:
-    """The value that so many of 1,000 are below, of values in order, at least one."""
+    """Return a percentile, given in thousandths, of a sorted, non-empty sequence."""
     return ordered[min(len(ordered) * per_mille // 1000, len(ordered) - 1)]
 
 
-# -- client processes, from outside ------------------------------------------------------------------------------------
+# -- in the parent process ---------------------------------------------------------------------------------------------
 
 
 async def spawn(module: str, *arguments: str, cwd: Path | None = None) -> asyncio.subprocess.Process:
@@ -134,20 +141,24 @@ async def spawn(module: str, *arguments: str, cwd: Path | None = None) -> asynci
 
 
 def tell(client: asyncio.subprocess.Process, word: str) -> None:
-    """Send a word to a client."""
+    """Write one line to the stdin of a client process."""
     if client.stdin is not None:
         client.stdin.write(f"{word}\n".encode())
 
 
 async def expect(client: asyncio.subprocess.Process, word: str) -> None:
-    """Wait for a word from a client. Raises CopycatError if it says something else, or ends."""
+    """Read one line from a client process, and check that it equals `word`.
+
+    Raises:
+        CopycatError: If the client prints something else or exits.
+    """
     heard = await hear(client)
     if heard != word:
         raise CopycatError(f"a client process said {heard!r} instead of {word!r}; what went wrong is on stderr")
 
 
 async def answer(client: asyncio.subprocess.Process) -> Figures:
-    """The result of a client, which then closes what it opened and ends."""
+    """Read the JSON result that a client process prints before it exits."""
     heard = await hear(client)
     if not heard:
         raise CopycatError("a client process ended without a result; what went wrong is on stderr")
@@ -155,7 +166,7 @@ async def answer(client: asyncio.subprocess.Process) -> Figures:
 
 
 async def end(clients: Sequence[asyncio.subprocess.Process]) -> None:
-    """Kill those of these clients that still run."""
+    """Kill the client processes that are still running, and wait for them to exit."""
     for client in clients:
         if client.returncode is None:
             client.kill()
@@ -163,16 +174,16 @@ async def end(clients: Sequence[asyncio.subprocess.Process]) -> None:
 
 
 async def hear(client: asyncio.subprocess.Process) -> str:
-    """The next line a client says; empty when it has ended."""
+    """Return the next line from the stdout of a client process, or "" if the process has exited."""
     return (await client.stdout.readline()).decode().strip() if client.stdout is not None else ""
 
 
 Usage = dict[str, float | None]
-"""Seconds of CPU by member; None where the system does not tell."""
+"""CPU seconds by member id. A value is None if the operating system does not report it."""
 
 
 def nothing() -> None:
-    """Nothing else begins with the clients."""
+    """Do nothing. This is the default `on_start` callback of `measure_each`."""
 
 
 async def measure_each(
@@ -180,11 +191,14 @@ async def measure_each(
     servers: Mapping[str, int],
     begin: Callable[[], object] = nothing,
 ) -> tuple[list[Figures], Usage]:
-    """Let these clients, just spawned, work at once. What each found, and what the servers used meanwhile.
+    """Start the load in all the newly spawned client processes at the same time, and collect their results.
 
     Args:
-        servers: process ids by member, of those whose CPU can be read.
-        begin: called when the clients get their GO.
+        servers: The process id of each server whose CPU time can be read, by member id.
+        on_start: Called when the clients are sent GO.
+
+    Returns:
+        The result of each client, and the CPU time that each server used during the measurement.
     """
     try:
         await asyncio.gather(*(expect(client, READY) for client in clients))
@@ -203,13 +217,17 @@ async def measure_each(
 async def measure(
     clients: Sequence[asyncio.subprocess.Process], servers: Mapping[str, int], leader: str | None
 ) -> Figures:
-    """Return what these clients found together, and what each operation cost; `leader` is one of `servers`."""
+    """Run the client processes, and return their combined results with the servers' CPU time per operation.
+
+    Args:
+        leader: The leader's member id, which is a key of `servers`.
+    """
     found, used = await measure_each(clients, servers)
     return {**together(found), **costs(used, leader, sum(each["count"] for each in found))}
 
 
 def together(found: Sequence[Figures]) -> Figures:
-    """The figures of clients that worked at once: rates add up; the tail is that of the slowest."""
+    """Combine the results of concurrent clients. Rates are summed, and tail latencies come from the slowest client."""
     count = sum(each["count"] for each in found)
     return {
         "per_second": sum(each["count"] / each["seconds"] for each in found),
@@ -221,8 +239,7 @@ def together(found: Sequence[Figures]) -> Figures:
 
 
 def costs(used: Usage, leader: str | None, count: int) -> Figures:
-    """Return what each of `count` operations cost the leader, a follower, and all servers together, given seconds of
-    CPU."""
+    """Return the CPU microseconds per operation for the leader, an average follower, and all servers together."""
     followers = [seconds for name, seconds in used.items() if name != leader]
     average = mean(list(used.values()))
     return {
@@ -236,7 +253,7 @@ def costs(used: Usage, leader: str | None, count: int) -> Figures:
 
 
 def medians(measured: Sequence[Mapping[str, Any]]) -> Figures:
-    """Each figure's median over the rounds; None where a round has none."""
+    """Return the median of each measurement across rounds, or None for a measurement that some round lacks."""
     figures = {}
     for name in measured[0]:
         values = [each[name] for each in measured]
@@ -245,23 +262,23 @@ def medians(measured: Sequence[Mapping[str, Any]]) -> Figures:
 
 
 def difference(before: float | None, after: float | None) -> float | None:
-    """Return what was used between two readings, if both are known."""
+    """Return `after - before`, or None if either reading is None."""
     return None if before is None or after is None else after - before
 
 
 def mean(values: Sequence[float | None]) -> float | None:
-    """The mean, if there are values and all are known."""
+    """Return the mean, or None if `values` is empty or contains None."""
     known = [value for value in values if value is not None]
     return statistics.fmean(known) if known and len(known) == len(values) else None
 
 
 def per_operation(seconds: float | None, count: int) -> float | None:
-    """Microseconds for each of `count` operations."""
+    """Convert a total in seconds to microseconds per operation, or return None if that is undefined."""
     return None if seconds is None or not count else seconds * 1e6 / count
 
 
 def machine() -> Figures:
-    """Describe the machine that was measured on."""
+    """Return the Copycat and Python versions, the platform and the CPU count of this host."""
     return {
         "copycat": __version__,
         "python": platform.python_version(),
@@ -271,7 +288,7 @@ def machine() -> Figures:
 
 
 def cpu_seconds(process_id: int) -> float | None:
-    """User and system time of all threads of a process so far; None where the system does not tell."""
+    """Return the user and system CPU time of all threads of a process, or None if /proc does not provide it."""
     try:
         stat = Path(f"/proc/{process_id}/stat").read_text()
     except OSError:

@@ -1,4 +1,4 @@
-"""`copycat member`: give a member a vote or take it, remove one, let another lead."""
+"""`copycat member`: promotes, demotes or removes a member, or transfers leadership."""
 
 import asyncio
 from argparse import Namespace
@@ -35,14 +35,17 @@ exit status: 0 done, also if nothing had to change; 1 not done: the message says
 the cluster, or it cannot do this now.
 """
 
-LOOK_SECONDS = 1.0  # for each member's answer
-AGAIN_SECONDS = 2.0  # a hand-over that takes longer has been given up
+LOOK_SECONDS = 1.0  # per member
+AGAIN_SECONDS = 2.0  # after this long, the leader has abandoned the transfer
 
 ACTIONS = {str(each): each for each in Change if each is not Change.ADD}
 
 
 async def ask(options: Namespace, seconds: float) -> ChangeOutcome:
-    """Have it done within so long. Raises: as `change_members`."""
+    """Request the membership change or leadership transfer that `options` describes, with a timeout of `seconds`.
+
+    Errors from `change_members` propagate.
+    """
     members = members_of(options.members)
     addresses = [member.endpoint for member in members]
     transport = TcpTransport(tls=options.tls)
@@ -54,10 +57,16 @@ async def ask(options: Namespace, seconds: float) -> ChangeOutcome:
 
 
 async def transfer(options: Namespace) -> tuple[ChangeOutcome, str]:
-    """Have the member lead, "": any other; what was answered, and who leads then.
+    """Transfer leadership to the member in `options.member`, or to any other member if that is empty.
 
-    A leader says only that it has begun to hand over, and gives that up when the other does not get level. So it is
-    asked again, until another leads. Raises: NoLeaderError, saying why it does not, when the time is up; else as `ask`.
+    The leader only confirms that it has started the transfer, and abandons it if the transferee does not catch up. The
+    request is therefore repeated until the leader changes. Errors from `request_change` propagate.
+
+    Returns:
+        The response to the last request, and the id of the new leader.
+
+    Raises:
+        NoLeaderError: If the transfer does not complete before the timeout. The message gives the reason.
     """
     members = members_of(options.members)
     wanted = options.member
@@ -87,7 +96,7 @@ async def transfer(options: Namespace) -> tuple[ChangeOutcome, str]:
 
 
 def _require_welcome(members: Mapping[str, Mapping[str, Any]]) -> None:
-    """Raise AuthenticationError when no member answered, and one refused because a certificate is lacking."""
+    """Raise AuthenticationError if no member responded and at least one refused for lack of a certificate."""
     reasons = ["" if has_answered(answer) else answer["unreachable"] for answer in members.values()]
     refusals = [NOT_ALLOWED + reason.partition(NOT_ALLOWED)[2] for reason in reasons if NOT_ALLOWED in reason]
     if refusals and all(reasons):
@@ -95,7 +104,7 @@ def _require_welcome(members: Mapping[str, Mapping[str, Any]]) -> None:
 
 
 def _why_not(cluster: Mapping[str, Any], wanted: str) -> str:
-    """Explain why another member leads than was asked for."""
+    """Return the reason why leadership was not transferred, based on the cluster's status."""
     if cluster["leader"] is None:
         return f"there is no leader: {cluster['why_no_leader']}"
     others = {name: answer for name, answer in cluster["members"].items() if name != cluster["leader"]}
@@ -119,7 +128,7 @@ def _why_not(cluster: Mapping[str, Any], wanted: str) -> str:
     ),
 )
 def member(options: Namespace) -> int:
-    """Ask, and print what came of it."""
+    """Request the membership change or leadership transfer, and print the result."""
     named(options)
     if not options.member and options.action != Change.TRANSFER:
         raise SettingError(f"name the member to {options.action}: copycat member {options.action} ID")

@@ -1,4 +1,4 @@
-"""Keeps a reader of stdout or stderr that stalls from blocking a command that runs for long.
+"""Keeps a stalled reader of stdout or stderr from blocking a long-running command.
 
 A write to a full pipe blocks, and with it the event loop. The descriptor cannot be made non-blocking, because other
 processes share its mode. So `sys.stdout` and `sys.stderr` are replaced by streams that only fill a bounded buffer, and
@@ -17,12 +17,18 @@ from collections.abc import Callable
 from typing import Any, Final, TextIO
 
 BUFFER_BYTES: Final = 1 << 20
-"""Several thousand lines. Beyond that the oldest are dropped, since the newest say why a process has ended."""
+"""The capacity of the output buffer, enough for several thousand lines.
+
+On overflow the oldest lines are dropped, because the newest lines explain why a process exited.
+"""
 
 EXIT_SECONDS: Final = 0.9
 LAST_BYTES: Final = 16 << 10
-"""At exit the reader has EXIT_SECONDS for the whole buffer, and as long again for its LAST_BYTES. Both fit into the two
-seconds that a process with a failed disk has left."""
+"""The number of most recent bytes that are still written at exit if the whole buffer cannot be drained in time.
+
+The reader gets `DRAIN_TIMEOUT_SECONDS` for the whole buffer, and as long again for these bytes. Both periods fit into
+the two seconds that a process has left after a disk failure.
+"""
 
 
 def write_in_background(formatter: logging.Formatter) -> None:
@@ -61,7 +67,7 @@ def _as_text(writer: Any, original: TextIO) -> TextIO:
 
 
 class StderrHandler(logging.StreamHandler[TextIO]):
-    """Logs to stderr. Only `flush` waits for the reader, as a process needs to before `os._exit`."""
+    """A log handler for stderr that blocks only in `flush`, which a process must call before `os._exit`."""
 
     def emit(self, record: logging.LogRecord) -> None:
         """Write the record without calling `flush`, which could block. The stream is line-buffered."""
@@ -80,13 +86,12 @@ class StderrHandler(logging.StreamHandler[TextIO]):
 
 
 class BackgroundWriter(io.RawIOBase):
-    """A binary file whose writes never block. A thread passes them on to a descriptor, which is never closed.
-
-    Args: descriptor: Where the thread writes.
+    """A binary file whose writes never block, because a background thread copies them to a file descriptor.
 
     Args:
+        descriptor: The file descriptor that the thread writes to. It is never closed.
         on_dropped: Called on that thread with the number of dropped lines, before the next line is written. It returns
-            what to write in their place.
+            the bytes to write in their place.
     """
 
     def __init__(self, descriptor: int, on_dropped: Callable[[int], bytes]) -> None:
@@ -96,9 +101,9 @@ class BackgroundWriter(io.RawIOBase):
         self._changed = threading.Condition()  # reentrant, because a finalizer may print at any moment
         self._buffer: deque[bytes] = deque()
         self._buffer_bytes = 0
-        self._dropped = 0  # lines
+        self._dropped = 0
         self._is_writing = False
-        self._is_stalled = False  # `drain` has given up, and nothing was written since
+        self._is_stalled = False  # `drain` timed out, and nothing has been written since
         threading.Thread(target=self._run, name="copycat-output", daemon=True).start()
         atexit.register(self.drain)
 
@@ -124,7 +129,7 @@ class BackgroundWriter(io.RawIOBase):
         return len(data)
 
     def drain(self) -> None:
-        """Wait until the buffer is written, but for at most twice EXIT_SECONDS."""
+        """Wait until the buffer is written, but for at most twice `DRAIN_TIMEOUT_SECONDS`."""
         if os.getpid() != self._process:
             return
         with self._changed:
@@ -168,7 +173,7 @@ class BackgroundWriter(io.RawIOBase):
                 self._changed.notify_all()
 
     def _write_all(self, data: bytes) -> bool:
-        """Write, however long that takes. Returns False if the reader is gone or the disk is full."""
+        """Write all of `data`, blocking as needed. Return False if the reader has exited or the disk is full."""
         rest = memoryview(data)
         while rest:
             try:

@@ -1,4 +1,4 @@
-"""`copycat repair`: save the sound data of a cluster that cannot continue, as a backup."""
+"""`copycat repair`: saves the intact data of a cluster that cannot continue, as a backup."""
 
 from argparse import Namespace
 from pathlib import Path
@@ -46,14 +46,14 @@ exit status: 0 the backup was written; 1 refused: the message says why; 2 wrong 
     ),
 )
 def repair(options: Namespace) -> int:
-    """Look at the directories, say what is lost, write the backup."""
+    """Write a backup from the most complete data directory, and report any data loss."""
     with writable(options.to) as path:
         text, told = _repair(options, path)
     return tell(options, text, told, beside(options.to))
 
 
 def _repair(options: Namespace, path: str) -> tuple[str, dict[str, Any]]:
-    """Write the backup, and say what it is."""
+    """Write the backup to `path`, and return its summary as text and as a JSON object."""
     disk = ReadOnlyDisk()
     target = BackupFile(OsDisk(), path, force=options.force)
     salvage = survey(disk, [_stopped(disk, directory) for directory in options.directories])

@@ -1,4 +1,4 @@
-"""`copycat replay`: apply the log of a real cluster with another release of your classes, before it is deployed."""
+"""`copycat replay`: tests a new release of the user's classes by applying a real cluster's log with them."""
 
 import json
 import os
@@ -53,7 +53,7 @@ OWN_SETTINGS = (
     ),
 )
 def replay(options: Namespace) -> int:
-    """Apply the log, and print what was found."""
+    """Apply the log with the user's classes, and print the first unsupported command or difference."""
     if not options.resources:
         raise SettingError("--resources is needed: which classes are to continue with this data?")
     options.machine = None
@@ -62,7 +62,10 @@ def replay(options: Namespace) -> int:
 
 
 class Rehearsal:
-    """A log that is applied with the classes of one release. Iterate over its `answers` first; then it has `states`."""
+    """Applies a stored log with one release of the user's classes.
+
+    `state_digests` is filled in once `results` has been exhausted.
+    """
 
     def __init__(self, path: str, machines: MakeMachines) -> None:
         self._disk = ReadOnlyDisk()
@@ -74,7 +77,7 @@ class Rehearsal:
 
     @property
     def answers(self) -> Iterator[ReplayedCommand]:
-        """Yield the answer to every command, in order. Raises what halts a member."""
+        """Apply the log, and yield the result of each command in order. Raise any error that would halt a member."""
         yield from answers(self._disk, self._found, self._executor)
         self.states = digests_of_states(self._executor)
 
@@ -100,7 +103,7 @@ def _replay(options: Namespace) -> int:
 
 
 def _find_misunderstood(rehearsal: Rehearsal) -> tuple[int, str]:
-    """Count the commands, and return the first that the class does not take."""
+    """Return the number of commands, and a message about the first that the new classes do not support, or ""."""
     count = 0
     found = ""
     for answer in rehearsal.answers:
@@ -114,7 +117,11 @@ def _find_misunderstood(rehearsal: Rehearsal) -> tuple[int, str]:
 
 
 def _compare(rehearsal: Rehearsal, lines: Iterator[str]) -> tuple[int, str]:
-    """Count the commands, and return where the first difference is."""
+    """Compare each command's result and the final state with the old release's output in `lines`.
+
+    Returns:
+        The number of commands compared, and a description of the first difference, or "" if there is none.
+    """
     count = 0
     for count, answer in enumerate(rehearsal.answers, 1):
         said = _read(next(lines, ""))
@@ -133,7 +140,11 @@ def _compare(rehearsal: Rehearsal, lines: Iterator[str]) -> tuple[int, str]:
 
 
 def _read(line: str) -> object:
-    """Read a line of the earlier release. Raises ConfigurationError for what keeps it from going on."""
+    """Parse one JSON line from the old release's process. Return None at the end of its output.
+
+    Raises:
+        ConfigurationError: If the line reports an error.
+    """
     if not line:
         return None
     said: object = json.loads(line)
@@ -144,9 +155,9 @@ def _read(line: str) -> object:
 
 @contextmanager
 def _earlier(options: Namespace) -> Iterator[Iterator[str]]:
-    """The lines of `_print_answers` in the folder of the earlier release.
+    """Replay the log with the old release's classes in a subprocess, and yield an iterator over its output lines.
 
-    It runs in a process of its own, because both releases have modules of the same names.
+    A separate process is needed because the modules of both releases have the same names. It runs `_print_results`.
     """
     folder = Path(options.old)
     if not folder.is_dir():
@@ -163,7 +174,7 @@ def _earlier(options: Namespace) -> Iterator[Iterator[str]]:
 
 
 def _print_answers(path: str, *resources: str) -> None:
-    """Print a line of JSON with the answer to each command, and one for the state in the end."""
+    """Print one JSON line with the result of each command, and a last line with digests of the final state."""
     try:
         rehearsal = Rehearsal(path, machines_for(resources_of(resources)))
         for answer in rehearsal.answers:

@@ -1,4 +1,4 @@
-"""`copycat restore`: a new cluster from a backup."""
+"""`copycat restore`: creates the data directories of a new cluster from a backup."""
 
 import asyncio
 import random
@@ -86,7 +86,7 @@ tokens of then may come again: set the clock and restore again."""
     ),
 )
 def restore(options: Namespace) -> int:
-    """Verify, make the state, write the directories."""
+    """Restore a backup into new data directories, or only verify it with --check."""
     with readable(options.file) as path:
         return check(options, path) if options.check else _restore(options, path)
 
@@ -139,7 +139,7 @@ def _restore(options: Namespace, path: str) -> int:
 
 
 def check(options: Namespace, path: str) -> int:
-    """Restore it, start with it, and say what it is. Nothing of that stays."""
+    """Verify a backup by restoring it into a temporary directory and starting a server there, and print a summary."""
     make_machines = machines_of_options(options)
     restored = read_backup(ReadOnlyDisk(), path, make_machines, Serializer(), SystemClock().wall_ms())
     with temporary_directory() as directory:
@@ -152,7 +152,8 @@ def check(options: Namespace, path: str) -> int:
     wall_ms = restored.executor.context.wall_ms
     time = datetime.fromtimestamp(wall_ms / 1000, UTC).isoformat(sep=" ", timespec="seconds") if wall_ms else None
     held = None if options.machine is not None else write_export(path, len)
-    resources = len(restored.executor.machines.hosts) - 1  # without the catalog; exports leave out locks
+    # Count all resources except the catalog. The export's count would omit locks.
+    resources = len(restored.executor.machines.hosts) - 1
     facts = {
         "path": options.file,
         "index": backup.index,
@@ -171,7 +172,7 @@ def check(options: Namespace, path: str) -> int:
 
 
 async def _start(server: RaftServer) -> None:
-    """Start the server, and wait until it has read its directory, and leads."""
+    """Start the server, wait until it has loaded its directory and become leader, and stop it again."""
     async with server:
         pass
 

@@ -1,7 +1,7 @@
-"""`copycat server`: one member of a cluster, as a process of its own.
+"""`copycat server`: runs one member of a cluster as a standalone process.
 
-It has a directory for itself (`MemberService`), or holds one for programs that share it (`SharedService`). What
-`--stay`, `--renew` and `--awake` do follows after them.
+The process either has exclusive use of its data directory (`MemberService`), or serves the directory to programs that
+share it (`SharedService`). The code for `--stay`, `--renew` and `--awake` follows these classes.
 """
 
 import asyncio
@@ -91,29 +91,36 @@ _log = logging.getLogger(__name__)
 AWAKE_MAX_US = 10_000
 
 MEBIBYTES_MAX: Final = 64 << 20
-"""More than any machine has; and 64 MiB in bytes, so that no limit is set aside by a number in the wrong unit."""
+"""The largest value accepted for a size in MiB.
+
+This is more than any machine has. It also equals 64 MiB counted in bytes, so a larger size that is mistakenly given in
+bytes is rejected instead of disabling the limit.
+"""
 
 RANGES: Final = {
     **MemberOptions.RANGES,
     **STORAGE_RANGES,
-    **dict.fromkeys(("election_timeout_ms", "heartbeat_ms"), Range(1, unit="ms")),  # their class checks them together
+    # RaftConfig validates these two against each other.
+    **dict.fromkeys(("election_timeout_ms", "heartbeat_ms"), Range(1, unit="ms")),
 }
 METAVARS: Final = {"MiB": "MIB", "ms": "MS", "seconds": "SECONDS", "": "N"}
 
 
 def option(kind: Any, name: str, *, flag: str = "", usual: str = "", **given: Any) -> Setting:
-    """Make the setting for an option of a class: with its default, its range, and what the docstring says of it, up to
-    the first full stop. Sizes are in MiB here.
+    """Create the setting for the constructor parameter `name` of `cls`.
+
+    The setting takes its default from the signature, its range from `OPTION_RANGES`, and its help text from the first
+    sentence about the parameter in the class docstring. Sizes in bytes are converted to MiB.
 
     Args:
-        flag: its name here, if that is another.
-        usual: what holds without the flag, where that is no number.
-        given: as of Setting.
+        flag: The name of the flag, if it differs from the parameter's name.
+        default_text: A description of the default for the help text, if the default is not a fixed number.
+        **setting_fields: Further fields of the `Setting`.
     """
     declared = signature(kind).parameters[name]
     default = None if usual or declared.default is declared.empty else declared.default
     found = re.search(rf"\n *{name}: (.+?)\.(?:\s|$)", kind.__doc__ or "", re.DOTALL)
-    text = " ".join(found[1].split()) if found else ""  # there is none with python -OO
+    text = " ".join(found[1].split()) if found else ""  # python -OO strips docstrings
     text = re.sub(r"`(\w+)`", lambda other: f"--{other[1].replace('_', '-')}", text)
     flag = flag or name.removesuffix("_ms").replace("_", "-")
     if isinstance(default, bool):
@@ -223,7 +230,7 @@ member was removed or has halted: find out why before you start it again.
 """
 
 LASTING: Final = (ForeignDirectoryError, CorruptionError, InvariantError)
-"""What a directory says at every start. A port or a directory in use may be free the next time."""
+"""Errors about a data directory that would recur on every start, unlike a port or directory that is in use."""
 
 
 @Subcommand(
@@ -232,13 +239,15 @@ LASTING: Final = (ForeignDirectoryError, CorruptionError, InvariantError)
     epilog=EPILOG,
     arguments=(
         Argument("--json", action="store_true", help="print that one line as a JSON object: its status"),
-        Argument("--until-eof", action="store_true", help=SUPPRESS),  # its parent holds the other end of stdin
+        # For a parent process that holds the other end of stdin.
+        Argument("--until-eof", action="store_true", help=SUPPRESS),
     ),
 )
 def server(options: Namespace) -> int:
-    """Serve until a signal."""
+    """Run one member until the process receives a signal."""
     log_to_stderr(options.log_level, formatter_of(options))
-    logging.getLogger("copycat.audit").setLevel(logging.INFO)  # who did what is asked for when it is too late to log it
+    # Always log audit records: by the time someone needs them, it is too late to turn them on.
+    logging.getLogger("copycat.audit").setLevel(logging.INFO)
     if options.log_format != "json":
         return _serve(options, options.command.tell)
     logging.captureWarnings(capture=True)
@@ -257,7 +266,12 @@ def _log_end(error: CopycatError) -> None:
 
 
 def _serve(options: Namespace, tell: Callable[[CopycatError], None]) -> int:
-    """`tell` says why it ends, where that is not raised."""
+    """Run the service and return the exit status.
+
+    Args:
+        report_error: Called with the error if the member has halted or its directory is permanently unusable. Other
+            errors are raised.
+    """
     open_as_many_as_allowed()
     if options.http_actions and options.http is None:
         raise SettingError("--http-actions goes with --http HOST:PORT")
@@ -282,7 +296,7 @@ def _serve(options: Namespace, tell: Callable[[CopycatError], None]) -> int:
 
 
 class MemberService(Service):
-    """A server that has its directory for itself."""
+    """Runs a member that has exclusive use of its data directory."""
 
     def __init__(self, options: Namespace) -> None:
         super().__init__(until_eof=options.until_eof)
@@ -298,8 +312,10 @@ class MemberService(Service):
         self._http = AsyncExitStack()
 
     async def begin(self) -> None:
-        answer_http(self._options, self._server, self._http)  # first: reading the directory may take long
-        with suppress(NoLeaderError):  # the first member waits for the others, which may start behind it
+        # Start HTTP first, because reading the directory may take a long time.
+        answer_http(self._options, self._server, self._http)
+        # Do not wait for a leader before reporting readiness: the other members may be started only afterwards.
+        with suppress(NoLeaderError):
             await self._server.open(timeout=0)
         self.is_listening()
         await self._server.wait_for_leader(timeout=None)
@@ -328,12 +344,12 @@ class MemberService(Service):
 
     @property
     def address(self) -> Address:
-        """The address at which its member listens."""
+        """The address on which the member listens."""
         return listen_address(self._server.member, self._options.listen)
 
     @property
     def has_halted(self) -> bool:
-        """Whether the member must not go on, rather than that it could not start."""
+        """Whether the member stopped because of a fatal error, as opposed to failing to start."""
         return self._server.failure is not None
 
     def _on_fatal(self, error: BaseException) -> None:
@@ -343,7 +359,7 @@ class MemberService(Service):
 
 
 def warn_of_permissions(server: RaftServer) -> None:
-    """Say why clients find nothing, where no client can have a right."""
+    """Log a warning if permissions are enforced without TLS, because no client can then authenticate."""
     if server.certificate is None and server.judge.is_strict:
         _log.warning(
             "permissions are on, and without --tls no client can show who it is: clients find nothing here. Start "
@@ -352,10 +368,10 @@ def warn_of_permissions(server: RaftServer) -> None:
 
 
 class SharedService(Service):
-    """One of the processes that share a directory, which does nothing but hold it, or wait for its turn."""
+    """Runs a dedicated process that serves a shared directory, or waits to take over from the serving process."""
 
     has_halted = False  # another process takes over
-    address: Address | None = None  # and listens
+    address: Address | None = None  # the process that takes over also listens
 
     def __init__(self, options: Namespace) -> None:
         super().__init__(until_eof=options.until_eof)
@@ -417,15 +433,16 @@ class SharedService(Service):
 
 
 class HaltedService(Service):
-    """The rest of a server whose member was removed or has halted: it lives, is not ready, and says `why`, over HTTP
-    and to clients.
+    """Keeps the process running for the time given by --stay after its member was removed or has halted.
 
-    Whatever starts containers starts them again at once when they end, and shows little more than that they do. So this
-    stays for a while, without the directory. Then it ends, and the server may start in earnest: an operator may have
-    repaired what was wrong, for example removed the member whose volume was lost.
+    The process reports that it is live but not ready, and gives `reason` over HTTP and to clients that connect.
+
+    Container runtimes restart an exited container immediately, and show little more than the restart. This service
+    keeps the reason visible for a while, without holding the data directory. It then exits so that the server can start
+    again. By then an operator may have fixed the problem, for example by removing the member whose volume was lost.
 
     Args:
-        address: where the member listened.
+        address: The address on which the member listened.
     """
 
     def __init__(self, options: Namespace, why: str, address: Address | None) -> None:
@@ -454,14 +471,14 @@ class HaltedService(Service):
 
 
 def formatter_of(options: Namespace) -> logging.Formatter:
-    """Make the formatter that the settings ask for, for each line of the log."""
+    """Create the log formatter that --log-format selects."""
     if options.log_format == "json":
         return JsonFormatter(options.id or ALONE.id, SETTINGS)
     return TextFormatter(SETTINGS)
 
 
 def announce(options: Namespace, text: str) -> None:
-    """Print the line that says that it serves: an object, where all others are objects."""
+    """Print the line that announces that the server is ready, as a JSON log record if the log format is JSON."""
     if options.log_format == "json":
         record = _log.makeRecord(_log.name, logging.INFO, "", 0, text, (), None, extra={"event": "serving"})
         text = formatter_of(options).format(record)
@@ -469,8 +486,15 @@ def announce(options: Namespace, text: str) -> None:
 
 
 def answer_http(options: Namespace, subject: RaftServer | SharedCopycat, ends: AsyncExitStack) -> None:
-    """Serve health, metrics and console of this as the settings say, until `ends` is closed. Raises
-    ConfigurationError."""
+    """Start the HTTP servers for health checks, metrics and the console, as --http and --metrics request.
+
+    Args:
+        subject: The server or shared directory to report on.
+        stack: The exit stack that stops the HTTP servers when it is closed.
+
+    Raises:
+        ConfigurationError: If an HTTP server cannot be started.
+    """
     if options.http is None and options.metrics is None:
         return
     from copycat.web.application import MemberApplication, MetricsApplication
@@ -490,7 +514,11 @@ def answer_http(options: Namespace, subject: RaftServer | SharedCopycat, ends: A
 
 
 def storage_of(options: Namespace) -> Storage:
-    """Make the storage that the settings ask for. Raises SettingError and ConfigurationError."""
+    """Create the storage from the command's settings.
+
+    Raises:
+        ConfigurationError: If the settings are invalid or conflict.
+    """
     if options.memory == (options.data is not None):
         raise SettingError("say where data is kept: either --data DIR, or --memory to lose it with the process")
     kept = {
@@ -501,15 +529,24 @@ def storage_of(options: Namespace) -> Storage:
 
 
 def transport_of(options: Namespace) -> TcpTransport:
-    """Make the transport that the settings ask for. Raises SettingError and ConfigurationError."""
+    """Create the TCP transport from the command's settings.
+
+    Raises:
+        ConfigurationError: If the settings are invalid or conflict.
+    """
     if options.tls_optional and options.tls is None:
         raise SettingError("--tls-optional goes with --tls FILE")
     return TcpTransport(tls=options.tls, tls_optional=options.tls_optional, insecure=options.insecure)
 
 
 def server_of(options: Namespace, storage: Storage | None = None, **more: Any) -> RaftServer:
-    """The server the settings describe, not yet open. Raises SettingError and ConfigurationError."""
-    if options.no_vote and not options.join:  # no error: a member that has joined so may be started again without it
+    """Create the Raft server from the command's settings, without opening it.
+
+    Raises:
+        ConfigurationError: If the settings are invalid or conflict.
+    """
+    # This is only a warning, because a member that joined as a learner may be restarted without --join.
+    if options.no_vote and not options.join:
         _log.warning("--no-vote changes nothing without --join; copycat member demote takes the vote of a member")
     return make_server(
         options.id,
@@ -539,25 +576,27 @@ ANSWER_SECONDS = 3.0
 
 
 def renew(options: Namespace, storage: Storage) -> None:
-    """Set id, members and join in a server's settings to what this start needs.
+    """Implement --renew: choose the member's id for this start, and update `id`, `members` and `join` in `options`.
 
-    A host or a pod keeps its name and its address when it loses its disk. But an id never returns to a cluster: a
-    member that has forgotten its vote could vote again. So after `copycat member remove b`, a server that starts as b
-    with an empty directory joins as b.2, and later as b.3. No member is removed here, because a disk that is not
-    mounted looks like a lost one.
+    A host or a pod keeps its name and address when it loses its disk. But a member id can never be reused, because a
+    member that has forgotten its vote could vote twice. So after `copycat member remove b`, a server that starts as b
+    with an empty directory joins as b.2, and later as b.3. This function never removes a member, because an unmounted
+    disk looks like a lost disk.
 
-    Raises: StorageError and its kinds; ConfigurationError.
+    Raises:
+        StorageError: If the data directory cannot be locked, read or written.
+        ConfigurationError: If the members are invalid, or the other members refuse this server's certificate.
     """
     members = parse_members(options.members)
     own = next((member for member in members if member.id == options.id), None)
     if own is None:
-        return  # the server says what is wrong with that
+        return  # the server reports this error when it starts
     lock = storage.lock()
     try:
         keeper = storage.open_metadata()
         metadata = keeper.load()
         if metadata is not None and not is_same(metadata.member_id, own.id):
-            return  # likewise
+            return  # the server reports this error, too
         chosen = own.id
         joins = False
         if metadata is not None and (metadata.cluster_id or metadata.begins_with):
@@ -568,7 +607,7 @@ def renew(options: Namespace, storage: Storage) -> None:
             answers = asyncio.run(ask_all(others, ANSWER_SECONDS, options.tls)) if others else {}
             chosen, joins = choose(own.id, before, answers)
             if metadata is not None and before != chosen:
-                # As a member that no other knows. The directory belongs to no cluster, so nothing is lost.
+                # Start afresh as a new member. The directory belongs to no cluster, so nothing is lost.
                 new = replace(metadata, member_id=chosen, incarnation=os.urandom(16), term=0, vote="", lives={})
                 keeper.save(new)
     finally:
@@ -578,8 +617,9 @@ def renew(options: Namespace, storage: Storage) -> None:
 
 
 def resume(options: Namespace) -> None:
-    """Let a server whose directory was renewed once go on under that id, also when it is started as ever, without
-    --renew. Nothing is locked or written: what else is wrong with the directory the server says.
+    """Use the renewed id stored in the data directory, such as b.2, even if the server starts without --renew.
+
+    This neither locks nor writes the directory. It ignores errors, which the server reports when it starts.
     """
     if options.data is None:
         return
@@ -599,17 +639,23 @@ def resume(options: Namespace) -> None:
 
 
 def is_same(name: str, own: str) -> bool:
-    """Whether `name` is `own`, or what it is called after it was removed."""
+    """Return whether `member_id` is `base_id` or a renewed form of it, such as b.2 for b."""
     return name == own or re.fullmatch(rf"{re.escape(own)}\.\d+", name) is not None
 
 
 def choose(own: str, before: str | None, answers: Answers) -> tuple[str, bool]:
-    """The id for a directory that belongs to no cluster yet, and whether to ask to be let in.
+    """Choose the member id for a data directory that does not belong to a cluster yet.
 
     Args:
-        before: whose directory it is already; None for an empty one.
-        answers: what the other members say of themselves. Raises ConfigurationError when they do not speak with this
-            one any more.
+        base_id: The id given with --id.
+        stored_id: The id that the directory already records, or None if the directory is empty.
+        statuses: The other members' responses to a status request.
+
+    Returns:
+        The id, and whether the member must ask to join the cluster.
+
+    Raises:
+        ConfigurationError: If the other members refuse this server's certificate.
     """
     formed = [answer for answer in answers.values() if has_answered(answer) and answer.get("cluster_id")]
     if not formed:
@@ -626,44 +672,48 @@ def choose(own: str, before: str | None, answers: Answers) -> tuple[str, bool]:
     removed: Sequence[str] = newest.get("removed", ())
     present = [name for name in newest["members"] if is_same(name, own)]
     if present:
-        return present[0], False  # it is this one, or a person has to remove that one first
+        # Either this server is that member, or an operator must remove that member first.
+        return present[0], False
     if before is not None and before not in removed:
         return before, True
     return (next_id(own, removed) if own in removed else own), True
 
 
 def next_id(own: str, taken: Iterable[str]) -> str:
-    """b.2 after b, b.3 after b.2."""
+    """Return the next unused renewed id: b.2 after b, and b.3 after b.2."""
     numbers = [int(name.rpartition(".")[2]) for name in taken if name != own and is_same(name, own)]
     return f"{own}.{max(numbers, default=1) + 1}"
 
 
-# -- --awake: keep a server from sleeping between commands that come one after another ---------------------------------
+# -- --awake: busy-poll between commands that arrive in quick succession -----------------------------------------------
 
 
 TRUST_MAX = 8
 
 CROWDED_SECONDS = 0.001
-"""If others take longer than this when the server gives way, the processor is not its own."""
+"""If `sched_yield` takes longer than this, other processes need the CPU, and busy polling pauses."""
 
-PAUSE_SECONDS = 1.0  # after which it tries again
+PAUSE_SECONDS = 1.0
 
 
 class Wakefulness(Observer):
-    """The wakefulness of one member: it stays awake for up to `microseconds` after each turn.
+    """Keeps the event loop polling for up to `microseconds` after each batch of Raft events, instead of sleeping.
 
-    A processor that has slept runs code several times more slowly for a moment, and a command that comes alone passes
-    through several such sleeps. So after a turn the loop looks for more, again and again, before it sleeps. It does so
-    only while commands lately came in time for it, and gives way to every program that wants the processor.
+    A CPU that has just woken up runs several times more slowly for a moment, and a single command passes through
+    several such wake-ups. Polling avoids them. The loop polls only if recent commands arrived within the polling
+    period, and it yields the CPU to any other process that needs it.
     """
 
     def __init__(self, microseconds: float, clock: Clock) -> None:
         self._patience = microseconds / 1e6
         self._clock = clock
-        self._awake_until = 0.0  # or would be; 0 while a turn is under way
-        self._trust = 0  # grows with turns that began in time, and goes twice as quickly with the others
+        # The end of the polling period, which is tracked even while polling is off. It is 0 during a batch.
+        self._awake_until = 0.0
+        # Polling is on while the score is positive. It rises by 1 for a batch that arrives before the deadline, and
+        # falls by 2 for a later batch.
+        self._trust = 0
         self._pauses_until = 0.0
-        self.is_looking = False  # a call of `_look` is due
+        self.is_looking = False
 
     def began(self, driver: Driver) -> None:
         self._driver = driver
@@ -682,9 +732,12 @@ class Wakefulness(Observer):
         self._loop.call_soon(self._look)
 
     def _look(self) -> None:
-        """Called by the loop, which has looked for more meanwhile."""
+        """Yield the CPU and schedule another poll, if polling should continue.
+
+        The event loop checks for I/O between two calls, without sleeping.
+        """
         now = self._clock.monotonic()
-        if not self._awake_until:  # a turn has just ended
+        if not self._awake_until:  # a batch has just ended
             self._awake_until = now + self._patience
         self.is_looking = False
         if self._trust and self._pauses_until <= now < self._awake_until and self._driver.is_running:

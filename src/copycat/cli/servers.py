@@ -1,4 +1,4 @@
-"""Servers that a command talks to: those at the given addresses, or the holder of a shared directory."""
+"""Resolves the target of a command: either server addresses, or the process that serves a shared directory."""
 
 import os
 from argparse import Namespace
@@ -12,11 +12,15 @@ from copycat.raft.protocol.members import Member, parse_servers
 from copycat.util.place import SCHEME, DataDirectory, Servers, directory_of, place_of
 
 Way = tuple[tuple[Member, ...], dict[str, Any]]
-"""Members, and how a client reaches them: its argument `tls`, or `transport`."""
+"""The members to connect to, and the client's keyword argument for reaching them (`tls` or `transport`)."""
 
 
 def named(options: Namespace) -> str:
-    """The servers that a command was given. Raises SettingError if there are none."""
+    """Return the server addresses or the directory that the user gave to the command.
+
+    Raises:
+        SettingError: If the user gave neither.
+    """
     given: str = getattr(options, "addresses", None) or options.members
     if not given:
         how = f"copycat {options.command.name}" if hasattr(options, "addresses") else "--members"
@@ -28,35 +32,49 @@ def named(options: Namespace) -> str:
 
 
 def reached(options: Namespace) -> AbstractAsyncContextManager[Way]:
-    """Reach the servers of a command as `servers_of` does. Meanwhile this process is one of those that share a
-    directory, and holds it if no other does."""
+    """Return a context manager that yields the members and client arguments for the command's target.
+
+    If the target is a shared directory, this process keeps the directory open within the context, and serves it if no
+    other process does.
+    """
     place = place_named(named(options))
     if isinstance(place, Servers):
         return nullcontext(servers_of(named(options), options.tls))
-    from copycat.cli.guest import sharing  # here, for it brings all of a server, which others need not wait for
+    # Imported lazily, because it loads the whole server.
+    from copycat.cli.guest import sharing
     from copycat.io.transport.tcp import TcpTransport
 
     return sharing(place.path, TcpTransport(tls=options.tls), options.resources)
 
 
 def servers_of(named: str, tls: TlsSource | None) -> Way:
-    """The members that are named.
+    """Return the members and client arguments for `target`, without opening a directory.
 
     Args:
-        named: addresses, or what `copycat.open` takes. Raises SettingError for neither; ConnectError for a directory
-            that no process has open, or one that does not share it.
+        target: Server addresses, or any location that `copycat.open` accepts.
+
+    Raises:
+        SettingError: If `target` is invalid.
+        ConnectError: If `target` is a directory that no process has open, or that its process does not share.
     """
     place = place_named(named)
     if isinstance(place, Servers):
         return members_of(named, "nor is there such a directory"), {"tls": place.tls or tls}
-    from copycat.cli.guest import holder_of_shared  # likewise
+    from copycat.cli.guest import holder_of_shared  # imported lazily: it loads the whole server
     from copycat.io.transport.tcp import TcpTransport
 
     return holder_of_shared(place.path, TcpTransport(tls=tls))
 
 
 def members_of(named: str, nor: str = "") -> tuple[Member, ...]:
-    """The members at these addresses. Raises SettingError that says what is wrong, and `nor` what else it is."""
+    """Parse a list of server addresses into members.
+
+    Args:
+        error_suffix: Text to append to the error message if the addresses cannot be parsed.
+
+    Raises:
+        SettingError: If `target` is malformed, is a directory, or includes a namespace.
+    """
     place = place_named(named)
     if isinstance(place, DataDirectory):
         raise SettingError(f"{named!r} is a directory: name the servers as host:port,...")
@@ -72,7 +90,10 @@ def members_of(named: str, nor: str = "") -> tuple[Member, ...]:
 
 
 def place_named(named: str) -> DataDirectory | Servers:
-    """Read what `copycat.open` takes, and addresses without copycat://, unless there is a directory of that name."""
+    """Parse a location as `copycat.open` does, but also accept server addresses without `copycat://`.
+
+    Text without a scheme means a directory if that directory exists, and server addresses otherwise.
+    """
     try:
         if "://" in named:
             return place_of(named)

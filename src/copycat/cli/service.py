@@ -1,6 +1,6 @@
-"""Runs a command that serves, until a signal or an error ends it.
+"""Runs a long-lived command until a signal or an error stops it.
 
-It tells systemd that it is ready, and that it is still alive, by datagrams to the socket that systemd names.
+The service reports readiness and liveness to systemd, by sending datagrams to systemd's notification socket.
 
 Source: systemd's sd_notify(3) and sd_watchdog_enabled(3).
 """
@@ -15,10 +15,10 @@ from copycat.cli.at_once import SIGNALS, end_at_once
 
 
 class Service:
-    """Subclass, with `begin` and `end`.
+    """The base class of commands that run until they receive a signal. Subclasses implement `start` and `close`.
 
     Args:
-        until_eof: the end of stdin ends it, too.
+        until_eof: Whether to also stop at end of file on stdin.
     """
 
     def __init__(self, *, until_eof: bool) -> None:
@@ -28,20 +28,24 @@ class Service:
         self._failure: BaseException | None = None
 
     async def begin(self) -> None:
-        """Start to serve, call `is_listening` as soon as others can connect, and say so when all is done."""
+        """Start serving.
+
+        An implementation calls `notify_ready` as soon as it accepts connections, and prints a message once startup is
+        complete.
+        """
         raise NotImplementedError
 
     async def end(self) -> None:
-        """Close, whatever has come of `begin`."""
+        """Release all resources. This is called even if `start` failed or was cancelled."""
         raise NotImplementedError
 
     def is_listening(self) -> None:
-        """Tell systemd to go on, and to watch the loop from now on."""
+        """Notify systemd that the service is ready, and start sending watchdog pings."""
         notify("READY=1")
         keep_watchdog_quiet(asyncio.get_running_loop())
 
     async def run(self) -> None:
-        """Serve until told to stop. Raises what kept it from starting, or from going on."""
+        """Start the service and run it until it is stopped. Raise the error if it fails during or after startup."""
         self._task = asyncio.current_task()
         loop = asyncio.get_running_loop()
         for number in SIGNALS:
@@ -50,7 +54,7 @@ class Service:
             loop.add_reader(sys.stdin.fileno(), self._on_stdin)
         try:
             await self.begin()
-            await loop.create_future()  # until `_stop` cancels
+            await loop.create_future()  # until `_request_stop` cancels this task
         except asyncio.CancelledError:
             if self._task is None or not self._is_stopping:
                 raise
@@ -61,12 +65,12 @@ class Service:
             raise self._failure
 
     def fail(self, error: BaseException) -> None:
-        """End a service that cannot go on: close, and let `run` raise this."""
+        """Stop the service because of `error`, which `run` raises after closing."""
         self._failure = error
         self._stop()
 
     def _stop(self) -> None:
-        """Close. From now on signals have their usual effect, so that a second one ends the process at once."""
+        """Start shutting down, and restore the default signal handling so that a second signal exits immediately."""
         loop = asyncio.get_running_loop()
         for number in SIGNALS:
             loop.remove_signal_handler(number)
@@ -89,7 +93,7 @@ WATCHDOG_PROCESS = "WATCHDOG_PID"
 
 
 def notify(word: str) -> None:
-    """Say "READY=1", "WATCHDOG=1" or "STOPPING=1" to the supervisor that has started this process, if there is one."""
+    """Send "READY=1", "WATCHDOG=1" or "STOPPING=1" to systemd, if systemd supervises this process."""
     path = os.environ.get(SOCKET, "")
     if not path:
         return
@@ -97,11 +101,11 @@ def notify(word: str) -> None:
         try:
             door.sendto(word.encode(), "\0" + path[1:] if path.startswith("@") else path)
         except OSError:
-            pass  # the supervisor is gone; a service runs on without it
+            pass  # the supervisor has exited; keep running without it
 
 
 def keep_watchdog_quiet(loop: asyncio.AbstractEventLoop) -> None:
-    """Say that this loop turns, twice in the time after which systemd would end the process; if it wants to know."""
+    """Ping systemd's watchdog from `loop` twice per watchdog interval, if the watchdog is enabled for this process."""
     microseconds = os.environ.get(WATCHDOG, "")
     if microseconds.isdigit() and os.environ.get(WATCHDOG_PROCESS, str(os.getpid())) == str(os.getpid()):
         notify("WATCHDOG=1")

@@ -1,4 +1,4 @@
-"""`copycat simulate`: run clusters in virtual time, under the faults that their seeds draw, and report what failed."""
+"""`copycat simulate`: runs clusters in virtual time under random, seeded faults, and reports failures."""
 
 import json
 import logging
@@ -73,10 +73,10 @@ With --schedule one of these happens instead, and the seed decides when and to w
 exit status: 0 no promise was broken; 1 a seed failed, or too little happened to prove anything; 2 wrong usage.
 """.format(schedules="\n".join(f"  {name:9} {schedule.about}" for name, schedule in SCHEDULES.items()))
 
-PROGRESS_SECONDS = 10.0  # between two lines that say how far it is
+PROGRESS_SECONDS = 10.0
 
 FEW = 100
-"""With fewer seeds nothing is said about what did not happen."""
+"""The minimum number of seeds for which fault coverage is checked. It is also the default number of seeds."""
 
 
 @Subcommand(
@@ -87,8 +87,8 @@ FEW = 100
     arguments=(JSON,),
 )
 def simulate(options: Namespace) -> int:
-    """Simulate; 0 when nothing failed and enough happened."""
-    is_one = options.script or options.shrink or options.write  # to be looked at, rather than counted
+    """Run the simulations, and return 0 if no seed failed and the fault coverage was sufficient."""
+    is_one = options.script or options.shrink or options.write
     if options.schedule is not None and (is_one or options.seconds != SECONDS):
         raise SettingError("with --schedule there can be no --seconds, --script, --shrink or --write")
     if is_one:
@@ -109,7 +109,7 @@ def simulate(options: Namespace) -> int:
             told = time.monotonic()
             failed = sum(bool(each.problems) for each in reports)
             print(f"{figure(len(reports))} of {figure(count)} seeds, {failed} failed", file=sys.stderr, flush=True)
-    # A schedule brings about what it is there for, and nothing else is asked of it.
+    # A schedule causes only its own scenario, so pass 0 seconds to skip the coverage check.
     whole = summary(reports, options.seconds if options.schedule is None else 0, time.monotonic() - started)
     if options.json:
         print(json.dumps({**whole, "reports": [report.as_dict() for report in reports]}))
@@ -119,7 +119,7 @@ def simulate(options: Namespace) -> int:
 
 
 def run_all(seeds: Iterable[int], seconds: float, jobs: int, schedule: str | None = None) -> Iterator[Report]:
-    """The reports, in order, from so many processes."""
+    """Simulate each seed, using `jobs` processes, and yield the reports in the order of `seeds`."""
     work = partial(_run, seconds=seconds, schedule=schedule)
     if jobs == 1:
         yield from map(work, seeds)
@@ -127,7 +127,8 @@ def run_all(seeds: Iterable[int], seconds: float, jobs: int, schedule: str | Non
     others = active_children()
     with ProcessPoolExecutor(jobs, mp_context=get_context("spawn")) as pool:
         try:
-            # Ctrl-C reaches all processes of a terminal, and is for this one. What starts now inherits the mask.
+            # Ctrl-C reaches every process of the terminal, but only this process should handle it. The workers that
+            # start now inherit the signal mask.
             signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
             try:
                 waiting = deque(pool.submit(work, seed) for seed in seeds)
@@ -135,7 +136,8 @@ def run_all(seeds: Iterable[int], seconds: float, jobs: int, schedule: str | Non
                 signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
             while waiting:
                 yield waiting.popleft().result()
-        except BaseException:  # also when the caller is interrupted: the pool would finish every seed, or wait forever
+        # This includes an interrupted caller. Without the kill, the pool would finish every seed, or wait forever.
+        except BaseException:
             for worker in active_children():
                 if worker not in others:
                     worker.kill()
@@ -143,12 +145,12 @@ def run_all(seeds: Iterable[int], seconds: float, jobs: int, schedule: str | Non
 
 
 def _run(seed: int, seconds: float, schedule: str | None) -> Report:
-    logging.disable(logging.CRITICAL)  # a cluster under faults has much to say
+    logging.disable(logging.CRITICAL)  # a cluster under faults logs a lot
     return run_seed(seed, seconds=seconds) if schedule is None else run_schedule(schedule, seed)
 
 
 def describe(report: Report) -> str:
-    """One seed, for people."""
+    """Format the report of one seed as text."""
     lines = [
         f"seed {report.seed}: {'failed' if report.problems else 'ok'}, trace {report.trace}",
         f"  {report.settings}",
@@ -161,7 +163,7 @@ def describe(report: Report) -> str:
 
 
 def failure(report: Report, seconds: float, schedule: str | None = None) -> str:
-    """Explain what failed, and how to see it again."""
+    """Format the problems of a failed seed, with the command that reproduces them."""
     again = f"copycat simulate --seed {report.seed}"
     if schedule is not None:
         again += f" --schedule {schedule}"
@@ -186,7 +188,7 @@ def _shown(whole: dict[str, Any]) -> str:
 
 
 def summary(reports: Sequence[Report], seconds: float, real_seconds: float) -> dict[str, Any]:
-    """All of them together, as plain values."""
+    """Aggregate the reports of all seeds into one JSON object."""
     counters = {name: sum((getattr(report, name) for report in reports), Counter[str]()) for name in COUNTERS}
     simulated = sum(report.seconds for report in reports)
     cpu = sum(report.cpu_seconds for report in reports)
@@ -215,7 +217,7 @@ def summary(reports: Sequence[Report], seconds: float, real_seconds: float) -> d
 
 
 def _outages(seconds: Sequence[float]) -> dict[str, int]:
-    """Sum up how long there was no leader after one was lost, where that was measured; in order."""
+    """Return statistics on the time without a leader, given the sorted durations of all measured outages."""
     if not seconds:
         return {}
     return {
@@ -227,7 +229,10 @@ def _outages(seconds: Sequence[float]) -> dict[str, int]:
 
 
 def shortcomings(reports: Sequence[Report], seconds: float) -> list[str]:
-    """Explain why these say little, if they do: what hardly happened. Of fewer than FEW nothing is asked."""
+    """Return a description of each fault or condition that occurred too rarely for the runs to be meaningful.
+
+    The list is empty for fewer than `COVERAGE_SEEDS_MIN` seeds, or for runs shorter than the default.
+    """
     if len(reports) < FEW or seconds < SECONDS:
         return []
     changes = sum(report.elections > 1 for report in reports)
@@ -254,12 +259,16 @@ def shortcomings(reports: Sequence[Report], seconds: float) -> list[str]:
 
 
 def run_script(options: Namespace) -> int:
-    """Simulate once; 0 when nothing failed. Raises SettingError for a file that cannot be read or written."""
+    """Run one simulation from a seed or a script, optionally shrink and save it, and return 0 if it passed.
+
+    Raises:
+        SettingError: If the settings conflict, or a script file cannot be read or written.
+    """
     if options.seeds is not None and options.seeds != 1:
         raise SettingError("--script, --shrink and --write are about one simulation: name it with --seed, not --seeds")
     if options.script and options.seconds != SECONDS:
         raise SettingError("a script says itself how many seconds its faults last: leave --seconds out")
-    logging.disable(logging.CRITICAL)  # a cluster under faults has much to say
+    logging.disable(logging.CRITICAL)  # a cluster under faults logs a lot
     if options.script:
         with readable(options.script) as path:
             given = _read(Path(path))

@@ -1,4 +1,4 @@
-"""`copycat status`: what every member of a cluster reports."""
+"""`copycat status`: prints the status that each member of a cluster reports."""
 
 import asyncio
 import sys
@@ -69,7 +69,7 @@ COLUMNS = {
 
 
 PROBLEMS = ("failure", "snapshot_problem", "space_problem", "memory_problem", "check_problem")
-"""What members of earlier releases report, which keep no list of problems."""
+"""The status fields in which earlier releases report problems, because they have no `problems` list."""
 
 REFUSING = {
     "low_space": ", and takes no writes: there is too little disk space",
@@ -78,11 +78,11 @@ REFUSING = {
 
 
 def describe(cluster: Mapping[str, Any]) -> str:
-    """The summary for a person: a table, and a line on the leader."""
+    """Format a cluster's status as a table of members, followed by lines on the leader and on any problems."""
     rows = []
     for name, answer in cluster["members"].items():
         if has_answered(answer):
-            # Only users who may administer the cluster see some of it.
+            # Some fields are visible only to users with the administer right.
             rows.append([str(answer.get(field, "")) for field in COLUMNS.values()])
         else:
             rows.append([name, _why_silent(answer)])
@@ -91,9 +91,10 @@ def describe(cluster: Mapping[str, Any]) -> str:
     elif refusal := why_refused(cluster["members"]):
         line = refusal
     else:
-        is_silent = not any(map(has_answered, cluster["members"].values()))  # the table has said why
+        is_silent = not any(map(has_answered, cluster["members"].values()))  # the table already shows why
         line = f"no leader: {'no member answered' if is_silent else cluster['why_no_leader']}"
-    levels = levels_of(cluster["members"]) if cluster["leader"] else []  # without one, none can rise
+    # Feature levels cannot rise without a leader.
+    levels = levels_of(cluster["members"]) if cluster["leader"] else []
     lines = [*levels, *certificates_of(cluster["members"]), *problems_of(cluster["members"])]
     return "\n".join([table(list(COLUMNS), rows), *map(one_line, [line, *lines])])
 
@@ -106,16 +107,18 @@ def _why_silent(answer: Mapping[str, Any]) -> str:
 
 
 def problems_of(members: Mapping[str, Mapping[str, Any]]) -> list[str]:
-    """List what a person should look at, and what to do: a line for each problem, with all members that report it."""
-    reported: dict[tuple[str, str], dict[str, str]] = {}  # by problem and what to do: what each member says
+    """Return one line for each reported problem, with the members that report it and the suggested action."""
+    # Maps (problem, suggested action) to each reporting member's text.
+    reported: dict[tuple[str, str], dict[str, str]] = {}
     for name, answer in members.items():
-        if "problems" in answer:  # the line above says why there is no leader
+        # Skip no_leader, because the line about the leader already explains it.
+        if "problems" in answer:
             problems = [each for each in answer["problems"] if each["name"] != "no_leader"]
             found = [(each["name"], f". {each['todo']}", each["text"]) for each in problems]
         else:
             found = [(answer[field], "", answer[field]) for field in PROBLEMS if answer.get(field)]
         is_listed = any(each["name"] == "certificate_ends" for each in answer.get("problems", ()))
-        if (problem := answer.get("certificate_problem")) and not is_listed:  # by earlier releases, it never is
+        if (problem := answer.get("certificate_problem")) and not is_listed:  # earlier releases never list it
             found.append((problem, "", problem))
         for kind, todo, text in found:
             reported.setdefault((kind, todo), {})[name] = text
@@ -123,7 +126,7 @@ def problems_of(members: Mapping[str, Mapping[str, Any]]) -> list[str]:
 
 
 def certificates_of(members: Mapping[str, Mapping[str, Any]]) -> list[str]:
-    """List until when certificates are good, if there are any, and who still takes connections without."""
+    """Return lines that show when the members' certificates expire, and how many connections still lack TLS."""
     days = {name: answer["certificate_until"] for name, answer in members.items() if answer.get("certificate_until")}
     unnamed = {name: answer["connections_unnamed"] for name, answer in members.items() if name in days}
     lines = []
@@ -137,9 +140,10 @@ def certificates_of(members: Mapping[str, Mapping[str, Any]]) -> list[str]:
 
 
 def levels_of(members: Mapping[str, Mapping[str, Any]]) -> list[str]:
-    """A line for each level that some member could raise: what is in force, and who holds it back.
+    """Return a line for each feature level that is below the highest level that some member supports.
 
-    Members of releases that say nothing of levels are at 1.
+    The line gives the active level and the members that hold it back. Members whose release does not report feature
+    levels count as level 1.
     """
     present = {name: answer for name, answer in members.items() if has_answered(answer)}
     known = {name: answer.get("levels_known", {}) for name, answer in present.items()}
@@ -166,11 +170,11 @@ READY_ROLES = ("leader", "follower", "passive")
 
 
 def why_not_ready(cluster: Mapping[str, Any], commit_index: int) -> str | None:
-    """Explain what keeps a member from serving; None when every one does.
+    """Return the reason why some member is not ready to serve, or None if all members are ready.
 
     Args:
-        commit_index: where the leader stood a while ago. Those of releases that do not say whether they are ready must
-            have come as far.
+        commit_index: An earlier commit index of the leader. A member whose release does not report readiness counts as
+            ready once it has applied this index.
     """
     if cluster["leader"] is None:
         return f"there is no leader: {cluster['why_no_leader']}"
@@ -188,22 +192,28 @@ def why_not_ready(cluster: Mapping[str, Any], commit_index: int) -> str | None:
         if answer.get("applied_index", commit_index) < commit_index:
             return f"{name} lacks some of what is committed"
     leader = cluster["leader"]
-    told = cluster["members"].get(leader, {})  # its link to a member may come later than that member's answer
+    # The leader may connect to a member only after that member has responded to this command.
+    told = cluster["members"].get(leader, {})
     for name, reason in told.get("unreachable", {}).items():
         return f"{leader}, which leads, does not reach {name} yet: {reason}"
     for problem in told.get("problems", ()):
-        is_missed = problem["name"] == "no_spare" and "not reached" in problem["text"]  # and none was removed
-        if is_missed and not problem.get("seems_over", True):  # earlier releases do not say
+        is_missed = problem["name"] == "no_spare" and "not reached" in problem["text"]  # as opposed to removed
+        if is_missed and not problem.get("seems_over", True):  # earlier releases lack this field
             return f"{leader}, which leads, says: {problem['text']}"
     return None
 
 
 async def wait_until_ready(ask: Callable[[], Awaitable[Answers]], seconds: float) -> tuple[dict[str, Any], str | None]:
-    """Ask until every member is ready, or time is up: the last answers, and why not."""
+    """Poll the members until all are ready, or until `seconds` have passed.
+
+    Returns:
+        The last cluster status, and the reason why a member is not ready, which is None on success.
+    """
     loop = asyncio.get_running_loop()
     began = loop.time()
     commit_index = 0
-    pauses = Backoff(0.2, 2.0, 1.1)  # a tenth of the time that has passed: members have other work than to answer
+    # The delay grows by a tenth of the elapsed time, so that polling does not burden the members.
+    pauses = Backoff(0.2, 2.0, 1.1)
     while True:
         cluster = summary(await ask())
         if commit_index == 0 and cluster["leader"] is not None:
@@ -225,7 +235,7 @@ async def wait_until_ready(ask: Callable[[], Awaitable[Answers]], seconds: float
     ),
 )
 def status(options: Namespace) -> int:
-    """Ask, and print what was answered."""
+    """Query all members, and print their status."""
     members, way = servers_of(named(options), options.tls)
     if options.wait is None:
         cluster = summary(asyncio.run(ask_all(members, options.timeout, **way)))

@@ -1,4 +1,4 @@
-"""Plain text for people: tables and numbers."""
+"""Formats tables and numbers as plain text."""
 
 from collections.abc import Sequence
 
@@ -6,9 +6,10 @@ from copycat.kinds.kind import in_line
 
 
 def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """Columns as wide as they need to be; numbers to the right. A row may be short: its last cell then runs on.
+    """Format rows as a text table with aligned columns, with numeric columns aligned to the right.
 
-    Users' text may stand in a cell: it stays in its line.
+    A row may have fewer cells than there are headings. Its last cell then extends across the remaining columns. Line
+    breaks in cells are escaped, so cells may contain user-supplied text.
     """
     rows = [[in_line(cell) for cell in row] for row in rows]
     full = [row for row in rows if len(row) == len(head)]
@@ -26,13 +27,13 @@ def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
 
 
 def markdown_table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """The same in Markdown, first column to the left and the others to the right."""
+    """Format rows as a Markdown table, with the first column aligned left and the other columns aligned right."""
     lines = [head, ["---", *["---:"] * (len(head) - 1)], *rows]
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
 def figure(number: float | None, digits: int = 0) -> str:
-    """A number with thousands parted, or "–" when there is none."""
+    """Format a number with thousands separators, or return "–" for None."""
     return "–" if number is None else f"{number:,.{digits}f}"
 
 

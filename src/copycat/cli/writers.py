@@ -1,16 +1,16 @@
-"""Writers that remember what was acknowledged, and the reader that compares it with the data.
+"""The workloads of `copycat demo`, which record acknowledged writes and later compare them with the stored data.
 
-Each writer has a map and a session of its own, and writes two kinds of keys, which show both loss and duplication:
+Each writer has its own map and session, and writes two kinds of keys, which reveal both loss and duplication:
 
-- unique keys, each written once. A put returns the previous value, which must be None. Anything else means that the
-  same put took effect before.
-- one chained key. Its n-th put writes n and must return n−1: n means that this put took effect twice, less that an
-  acknowledged one is gone.
+- Unique keys are written once each. A put returns the previous value, which must be None. Any other value means that
+  the same put was applied twice.
+- One chained key is written repeatedly. The n-th put writes n and must return n−1. A result of n means that this put
+  was applied twice, and a smaller result means that an acknowledged put was lost.
 
-Besides, the same clients do each `ClientJob` at once: they count together, take turns with a lock, and elect a
-publisher. A job, too, remembers what was acknowledged, and compares it with the data in the end.
+The same clients also run each `ClientJob` concurrently: they increment a counter, take turns holding a lock, and elect
+a publisher. Each job likewise records the acknowledged operations, and compares them with the data at the end.
 
-A call with an unknown outcome counts as neither acknowledged nor lost: it may have happened or not.
+A call with an unknown outcome counts as neither acknowledged nor lost, because it may or may not have been applied.
 """
 
 import asyncio
@@ -35,14 +35,17 @@ Map = DistributedMap[str, str]
 
 @dataclass(slots=True)
 class Tally:
-    """The tally of what all writers together had acknowledged, and when. Times are the event loop's, in seconds."""
+    """Counts the acknowledged writes of all writers, and tracks the longest gap between acknowledgements.
+
+    Times are in seconds, on the event loop's clock.
+    """
 
     acknowledged: int = 0
     last: float = 0.0
     longest_gap: float = 0.0
 
     def add(self, count: int, now: float) -> None:
-        """`count` more acknowledgements arrived."""
+        """Record that `count` more writes were acknowledged at time `now`."""
         if self.acknowledged:
             self.longest_gap = max(self.longest_gap, now - self.last)
         self.last = now
@@ -51,7 +54,7 @@ class Tally:
 
 @dataclass(slots=True, kw_only=True)
 class Pace:
-    """The pace at which the writers write now: each has `batch` puts in flight, then rests for `rest` seconds."""
+    """Controls how fast the writers write: each sends `batch_size` concurrent puts, then sleeps for `delay_seconds`."""
 
     batch: int
     rest: float = 0.0
@@ -60,7 +63,7 @@ class Pace:
 
 @dataclass(slots=True)
 class Row:
-    """One line of the result."""
+    """One row of the demo's result table: how many operations were acknowledged, found, lost and duplicated."""
 
     acknowledged: int = 0
     found: int = 0
@@ -78,7 +81,7 @@ class Row:
 
 @dataclass(slots=True)
 class Writer:
-    """One client. `run` writes until the pace is over."""
+    """A demo client that writes to its own map, and records which puts were acknowledged."""
 
     name: str
     client: CopycatClient
@@ -93,7 +96,7 @@ class Writer:
     chain_duplicated: int = 0
 
     async def run(self, pace: Pace, tally: Tally) -> None:
-        """Write. Raises what says that a put can never succeed."""
+        """Write batches of puts until `pace.should_stop` is set. Raise any error that an outage does not explain."""
         loop = asyncio.get_running_loop()
         while not pace.is_over:
             first = self.next_key
@@ -111,15 +114,15 @@ class Writer:
 
     @property
     def unacknowledged(self) -> int:
-        """The number of puts that failed, or ended unknown."""
+        """The number of puts that failed or whose outcome is unknown."""
         return self.next_key - len(self.acknowledged) + self.chain_next - 1 - len(self.chain_acknowledged)
 
     def value_of(self, number: int) -> str:
-        """The value of a unique key: about 100 bytes that no other key has."""
+        """Return the 100-character value for the key with this number. Every key has a different value."""
         return f"{self.name}/{number}".ljust(100, ".")
 
     def _take(self, number: int, result: Any) -> bool:
-        """Note the outcome of one unique key's put; returns whether it was acknowledged."""
+        """Record the outcome of a put to a unique key, and return whether it was acknowledged."""
         if isinstance(result, BaseException):
             _raise_unless_expected(result)
             return False
@@ -142,18 +145,22 @@ class Writer:
         if before >= link:
             self.chain_duplicated += 1
         else:
-            # Between the value found and this link there may be only links whose outcome is unknown.
+            # Any value between the previous value and this one was lost, unless its put had an unknown outcome.
             self.chain_lost += sum(missing not in self.chain_unsure for missing in range(before + 1, link))
         return True
 
 
 def key_of(number: int) -> str:
-    """A unique key."""
+    """Return the map key with the given number."""
     return f"key-{number}"
 
 
 async def read_back(client: CopycatClient, writer: Writer) -> tuple[Row, Row]:
-    """Compare what `writer` had acknowledged with what `client` reads: its unique keys, and its chained key."""
+    """Compare the writer's acknowledged puts with the values that `client` reads.
+
+    Returns:
+        One result row for the unique keys, and one for the chained key.
+    """
     values = await client.create(writer.map.path, DistributedMap[str, str])
     keys = Row(acknowledged=len(writer.acknowledged), duplicated=writer.keys_duplicated)
     for start in range(0, len(writer.acknowledged), READ_CHUNK):
@@ -168,7 +175,7 @@ async def read_back(client: CopycatClient, writer: Writer) -> tuple[Row, Row]:
 def _chain_row(writer: Writer, end: int) -> Row:
     links = len(writer.chain_acknowledged)
     missing = sum(link > end for link in writer.chain_acknowledged)
-    # What is there must be the last link acknowledged, or a later one whose outcome is unknown.
+    # The stored value must come from the last acknowledged put, or from a later put whose outcome is unknown.
     last = max(writer.chain_acknowledged, default=0)
     is_foreign = end > last and end not in writer.chain_unsure
     lost = min(links, writer.chain_lost + missing)
@@ -176,13 +183,13 @@ def _chain_row(writer: Writer, end: int) -> Row:
 
 
 def _raise_unless_expected(error: BaseException) -> None:
-    """A put may fail while servers are down; anything else is a mistake, to be seen."""
+    """Raise `error` unless it is a failure that is expected while servers are down."""
     if not isinstance(error, RetryableError | IndeterminateError | SessionError):
         raise error
 
 
 async def open_writers(addresses: str, count: int) -> list[Writer]:
-    """Open so many clients, each with a map of its own."""
+    """Open `count` clients, each with its own map."""
 
     async def make(number: int) -> Writer:
         name = f"demo-{number}"
@@ -194,26 +201,26 @@ async def open_writers(addresses: str, count: int) -> list[Writer]:
 
 
 REST_S = 0.02
-TERM_S = 1.0  # a leader makes room for the next one after so long
-HEAR_S = 10.0  # how long to wait for messages under way, in the end
+TERM_S = 1.0  # how long an elected publisher leads before it resigns
+HEAR_S = 10.0  # how long to wait at the end for messages in flight
 
 TURN = "turn"
 
 
 class ClientJob(Protocol):
-    """Something all clients do until the pace is over."""
+    """A workload that all demo clients run together until they are told to stop."""
 
     name: str
 
     async def run(self, pace: Pace) -> None: ...
 
     async def read_back(self, reader: CopycatClient) -> Row:
-        """Compare what was acknowledged with what `reader` finds."""
+        """Compare the acknowledged operations with the data that `reader` reads."""
 
 
 @dataclass(slots=True)
 class Counting:
-    """A counter by compare-and-set: each success is one more, and there must be as many as it says in the end."""
+    """Increments a shared counter with compare-and-set. The final value must match the number of successes."""
 
     values: list[DistributedAtomicValue[int]]
     name: str = "counter"
@@ -230,7 +237,8 @@ class Counting:
             try:
                 now = await value.get()
                 done = await value.compare_and_set(now, (now or 0) + 1)
-                self.acknowledged += done  # apart from the await: the others count meanwhile
+                # A separate statement, because other tasks change the count during the await.
+                self.acknowledged += done
             except IndeterminateError:
                 self.unsure += 1
             except (RetryableError, SessionError):
@@ -244,9 +252,9 @@ class Counting:
 
 @dataclass(slots=True)
 class TakingTurns:
-    """A lock, and something only its holder may touch: reading it and writing it back would lose turns of two at once.
+    """Increments a counter by read-modify-write under a lock, so that two simultaneous holders would lose an update.
 
-    A token that is not larger than the last holder's counts as a turn taken twice.
+    A fencing token that is not greater than the previous holder's token counts as a duplicate.
     """
 
     locks: list[tuple[DistributedLock, DistributedMap[str, list[int]]]]
@@ -282,18 +290,21 @@ class TakingTurns:
 
 @dataclass(slots=True)
 class Publishing:
-    """An election whose leader publishes its epoch and a number. All must hear every message once, in one order."""
+    """Elects a leader that publishes numbered messages, tagged with its epoch, on a topic.
+
+    Every subscriber must receive each message exactly once, and all in the same order.
+    """
 
     elections: list[tuple[DistributedLeaderElection, DistributedTopic[list[int]]]]
     name: str = "topic"
     acknowledged: list[tuple[int, int]] = field(default_factory=list)
     unsure: set[tuple[int, int]] = field(default_factory=set)
-    heard: list[list[tuple[int, int]]] = field(default_factory=list)  # by listener
+    heard: list[list[tuple[int, int]]] = field(default_factory=list)  # one list per subscriber
     gaps: int = 0
     patience: float = HEAR_S
 
     async def listen(self) -> None:
-        """Hear what is published from now on."""
+        """Subscribe every client to the topic, and record the messages that each receives."""
         for _, topic in self.elections:
             heard: list[tuple[int, int]] = []
             self.heard.append(heard)
@@ -328,14 +339,14 @@ class Publishing:
                 await asyncio.sleep(REST_S)
 
     async def read_back(self, reader: CopycatClient) -> Row:
-        """Return who heard what; `reader` is not needed."""
+        """Compare the messages that each subscriber received with the acknowledged messages. `reader` is unused."""
         expected = set(self.acknowledged)
         try:
             async with asyncio.timeout(self.patience):
-                while not all(expected <= set(heard) for heard in self.heard):  # noqa: ASYNC110  # messages ring no bell here
+                while not all(expected <= set(heard) for heard in self.heard):  # noqa: ASYNC110  # no event to wait for
                     await asyncio.sleep(REST_S)
         except TimeoutError:
-            pass  # they are counted as lost
+            pass  # missing messages count as lost
         everywhere = expected.intersection(*map(set, self.heard))
         repeated = sum(sum(Counter(heard).values()) - len(set(heard)) for heard in self.heard)
         strange = sum(len(set(heard) - expected - self.unsure) for heard in self.heard)
@@ -350,14 +361,17 @@ def _note(heard: list[tuple[int, int]], message: list[int]) -> None:
 
 
 def compare(acknowledged: int, unsure: int, found: int) -> Row:
-    """The row of something that is counted: as many as were acknowledged, and perhaps those of unknown outcome."""
+    """Return the result row for a counter whose final value is `found`.
+
+    The value must be at least `acknowledged`, and may exceed it by the number of operations with an unknown outcome.
+    """
     missing = max(0, acknowledged - found)
     extra = max(0, found - acknowledged - unsure)
     return Row(acknowledged, acknowledged - missing, missing, extra)
 
 
 async def open_jobs(clients: Sequence[CopycatClient]) -> list[ClientJob]:
-    """The three jobs, shared by these clients."""
+    """Create the counter, lock and topic jobs, each shared by all the given clients."""
     counting = Counting([])
     turns = TakingTurns([])
     publishing = Publishing([])

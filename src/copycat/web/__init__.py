@@ -1,4 +1,4 @@
-"""Copycat over HTTP: health, metrics, the console, and a server for clients of etcd."""
+"""Copycat over HTTP: health checks, metrics, the web console, and a server for etcd clients."""
 
 from typing import TYPE_CHECKING
 

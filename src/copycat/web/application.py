@@ -1,5 +1,8 @@
-"""The application that `copycat server --http` serves: health, metrics, runbooks and, at all other paths, the
-console. And that of `--metrics`, for other hosts: metrics for those who have the right, and runbooks."""
+"""The ASGI applications that `copycat server` serves.
+
+The --http port serves health checks, metrics, runbooks and, at all other paths, the console. The --metrics port is
+meant for other hosts: it serves metrics to authorized callers, and runbooks.
+"""
 
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, TypeVar
@@ -22,10 +25,11 @@ ELSEWHERE: Final = "another process of this host runs the member"
 
 
 class MemberApplication:
-    """Answers for a server, or for a directory that is shared; it may be opened later.
+    """The ASGI application for --http: serves health checks, metrics and runbooks.
 
     Args:
-        others: answers at all other paths; None: there is nothing.
+        subject: The server or shared directory to report on. It may be opened later.
+        fallback: The application that handles all other paths. Without it, they return 404.
     """
 
     def __init__(self, subject: RaftServer | SharedCopycat, others: Application | None = None) -> None:
@@ -34,7 +38,7 @@ class MemberApplication:
         self._others = others
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer one request."""
+        """Handle one ASGI request."""
         if scope["type"] != "http":
             return
         path: str = scope["path"]
@@ -56,16 +60,16 @@ class MemberApplication:
 
 
 class MetricsApplication:
-    """Answers the same subject's metrics behind TLS, to a caller whose certificate has the right.
+    """The ASGI application for --metrics: serves metrics over TLS to callers who have the metrics right.
 
-    Alerts link to the port that they came from. So it has the runbooks, too, for a browser without a certificate.
+    It also serves the runbooks without requiring a certificate, because alerts link to the port that they came from.
     """
 
     def __init__(self, subject: RaftServer | SharedCopycat) -> None:
         self._watched = _watched(subject)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer one request."""
+        """Handle one ASGI request."""
         if scope["type"] != "http":
             return
         try:
@@ -89,10 +93,10 @@ def _require_reading(scope: Scope) -> None:
 
 
 async def _answer_runbook(scope: Scope, send: Send, addresses: str) -> None:
-    """Answer with a page for a browser, and with text for others.
+    """Send the requested runbook, as HTML to a browser and as plain text to other clients.
 
     Args:
-        addresses: as for `runbooks.as_page`.
+        addresses: The members' addresses, to show with the runbook's commands. Empty if unknown.
     """
     _require_reading(scope)
     name = scope["path"].removeprefix(runbooks.PLACE)
@@ -104,17 +108,17 @@ async def _answer_runbook(scope: Scope, send: Send, addresses: str) -> None:
 
 
 class HaltedApplication:
-    """Answers health checks for a member that does not run.
+    """The ASGI application that responds to health checks after the member has stopped permanently.
 
     Args:
-        why: it was removed, or has halted.
+        reason: Why the member was removed or has halted.
     """
 
     def __init__(self, why: str) -> None:
         self._why = why
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer one request."""
+        """Respond with 200 to /livez, and with 503 and the reason to all other requests."""
         if scope["type"] != "http":
             return
         if scope["path"] == "/livez":
@@ -128,10 +132,12 @@ def _watched(subject: RaftServer | SharedCopycat) -> "WatchedServer | WatchedDir
 
 
 class WatchedServer:
-    """A server, which may be opened later. What it is asked raises HttpError for a no, which says why.
+    """Provides the health checks and metrics of a Raft server, which may be opened later.
 
-    Whether it lives is told at once, from any thread: also while the member reads a large directory, or misses others,
-    whom no restart would bring back. The rest is asked on the loop that it belongs to.
+    A failed check raises an HttpError that gives the reason.
+
+    The liveness check returns immediately on any thread. It passes while the member is loading a large directory or
+    cannot reach its peers, because a restart would not help. All other checks run on the server's event loop.
     """
 
     def __init__(self, server: RaftServer) -> None:
@@ -140,26 +146,28 @@ class WatchedServer:
 
     @property
     def addresses(self) -> str:
-        """The addresses of the members, as commands take them. Any thread may ask."""
+        """The members' addresses, comma-separated as the command line expects them. Safe to read from any thread."""
         return ",".join(each.address for each in self.server.identity.members)
 
     async def live(self) -> str:
-        """Whether the process had better be left alone, also while it starts, or misses others."""
+        """Return the response text for /livez, or raise HttpError if the process should be restarted."""
         health = self.server.health
         if (why_not := health.why_not_live()) is not None:
             raise HttpError(503, why_not)
         return "live" if health.seen_at is not None else "live: not open"
 
     async def ready(self) -> str:
-        """Whether reads and writes find the cluster here."""
+        """Return the response text for /readyz, or raise HttpError if this member cannot serve reads and writes."""
         status = await self._ask(self.server.status)
         if status.why_not_ready is not None:
             raise HttpError(503, f"not ready: {status.why_not_ready}")
         return f"ready: {status.leader} leads"
 
     async def metrics(self, is_trusted: bool) -> bytes:
-        """In the text format of `copycat.web.metrics`. They name paths to a trusted caller, and to any where the
-        member's own port would."""
+        """Return the metrics in the Prometheus text format.
+
+        Queue paths are included only if the caller is trusted, or if the member's own port would reveal them to anyone.
+        """
         server = self.server
 
         def read() -> list[Metric | Durations]:
@@ -169,8 +177,12 @@ class WatchedServer:
         return as_text(await self._ask(read))
 
     async def require_right(self, principal: Principal) -> None:
-        """Refuse whom the member's own port refuses, and who may not read metrics. A member that does not know the
-        rules is unavailable."""
+        """Check that the caller may read metrics.
+
+        Raises:
+            HttpError: 403 if the member's own port would refuse the caller, or the caller lacks the metrics right. 503
+                if the member does not have the current access rules.
+        """
         server = self.server
 
         async def why_not() -> str:
@@ -189,7 +201,11 @@ class WatchedServer:
             raise HttpError(403, why)
 
     async def _ask(self, question: Callable[[], T]) -> T:
-        """The answer of the server's loop. Raises HttpError when there is none in time."""
+        """Call `function` on the server's event loop and return its result.
+
+        Raises:
+            HttpError: 503 if the server is not open or does not respond in time.
+        """
 
         async def ask() -> T:
             return question()
@@ -197,7 +213,11 @@ class WatchedServer:
         return await self._run(ask)
 
     async def _run(self, ask: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """The result of a coroutine function on the server's loop. Raises as `_ask` does."""
+        """Run a coroutine function on the server's event loop and return its result.
+
+        Raises:
+            HttpError: 503 if the server is not open or does not respond in time.
+        """
         own = self.server.member.id
         loop = self.server.loop
         try:
@@ -211,8 +231,10 @@ class WatchedServer:
 
 
 class WatchedDirectory:
-    """A directory that is shared, which answers the same. Its member runs in this process, or in another one, which may
-    change."""
+    """Provides the health checks and metrics of a shared directory, with the same methods as `ServerMonitor`.
+
+    The directory's member runs either in this process or in another process, and can move between them.
+    """
 
     def __init__(self, cc: SharedCopycat) -> None:
         self._cc = cc
@@ -220,7 +242,7 @@ class WatchedDirectory:
 
     @property
     def _member(self) -> WatchedServer | None:
-        """Return the member, while it runs here."""
+        """The monitor of the directory's member, or None if the member does not run in this process."""
         server = self._cc.server
         if server is None:
             return None
@@ -228,7 +250,7 @@ class WatchedDirectory:
             self._held = WatchedServer(server)
         return self._held
 
-    addresses = ""  # commands take the directory
+    addresses = ""  # commands are given the directory instead
 
     async def live(self) -> str:
         return f"live: {ELSEWHERE}" if (member := self._member) is None else await member.live()
@@ -247,6 +269,7 @@ class WatchedDirectory:
         return f"# {ELSEWHERE}\n".encode() if member is None else await member.metrics(is_trusted)
 
     async def require_right(self, principal: Principal) -> None:
-        if (member := self._member) is None:  # which may be here by the time that metrics are read
+        # Refuse rather than skip the check: the member could move to this process before the metrics are read.
+        if (member := self._member) is None:
             raise HttpError(503, ELSEWHERE)
         await member.require_right(principal)

@@ -1,11 +1,12 @@
 """Accepts the connections of an HTTP port, and enforces its limits.
 
 uvicorn parses HTTP/1.1 and runs the application, but it does not bound the size of headers, the time to send a request,
-the number of pipelined requests or the number of connections. A `HttpListener` therefore accepts the sockets itself, so
-that a connection counts from before its TLS handshake. An `HttpConnection` sits between each socket and uvicorn. It
-passes the input on in small pieces, and follows the parser's progress.
+the number of pipelined requests or the number of connections. An `HttpListener` therefore accepts the sockets itself,
+so that a connection counts from before its TLS handshake. An `HttpConnection` sits between each socket and uvicorn. It
+passes the input on in small chunks, and tracks the parser's progress.
 
-Time limits apply only while the server waits for the client. A request may take any time to answer, as a watch does.
+Time limits apply only while the server waits for the client. A response may take any length of time, as an etcd watch
+does.
 
 Source: RFC 9112, "HTTP/1.1", §7.1, §9.3 and §9.5; RFC 6585, §5.
 """
@@ -45,50 +46,60 @@ CHECK_SECONDS: Final = 1.0
 """How often the time limits of all connections are checked. A timer for each request would slow every request."""
 
 ACCEPTS_MAX: Final = 16
-"""Connections accepted in one iteration of the event loop, so that a burst does not delay the open ones."""
+"""The maximum number of connections accepted per event-loop iteration, so that a burst does not delay requests."""
 
 PIECE_BYTES: Final = 4 << 10
-"""The parser gets this much at a time. It queues every request that it finds, and each takes about 2 KiB."""
+"""The maximum number of bytes passed to the HTTP parser at a time.
+
+The parser queues every request that it finds, and each queued request takes about 2 KiB.
+"""
 
 UNPARSED_BYTES_MAX: Final = 64 << 10
-"""Reading pauses when this much input waits for the parser. Until then, a client that disconnects is noticed."""
+"""Reading from the socket pauses when more than this many bytes are waiting to be parsed.
+
+Below this limit, reading continues so that a disconnect is noticed.
+"""
 
 HTTP2_MARK: Final = b"PRI * HTTP/2"
 
 
 class Http2Protocol(Protocol):
-    """The protocol of a connection on which the client speaks HTTP/2. It limits its own requests."""
+    """The interface of the protocol object that handles an HTTP/2 connection. It enforces its own request limits."""
 
     @property
     def is_established(self) -> bool:
-        """Whether the client has opened the connection properly. Until then, the limit for a request applies."""
+        """Whether the client has completed the HTTP/2 handshake. Until then, the request timeout applies."""
 
     @property
     def is_busy(self) -> bool:
         """Whether a request is in flight."""
 
     def data_received(self, data: bytes) -> None:
-        """See `asyncio.Protocol`, whose other methods are called, too."""
+        """Handle bytes from the client. The other methods of `asyncio.Protocol` are also called."""
 
 
 MakeHttp2 = Callable[[Principal | None, set[Any]], Http2Protocol]
-"""Is given whose certificate the caller has, and uvicorn's connections, to which this one belongs while it is open. As
-they do, it has a `transport` and a `shutdown`, which ends it once all is answered."""
+"""A factory for the protocol object of an HTTP/2 connection.
+
+It receives the identity from the caller's certificate, and uvicorn's set of connections, in which the protocol stays
+while it is open. Like uvicorn's own protocols, it needs a `transport` attribute, and a `shutdown` method that closes
+the connection once all requests have completed.
+"""
 
 
 class HttpListener:
-    """Accepts connections from `start` to `close`. Use it on one event loop only.
+    """Accepts HTTP connections between `start` and `close`. Use it on one event loop only.
 
-    At the limit, a new connection replaces the one that has waited longest for its client, so that idle connections
-    cannot lock out a health check. It is refused only if every connection has a request in flight.
-
-    Args: sockets: The listening sockets.
+    At the connection limit, a new connection replaces the connection that has waited longest for its client, so that
+    idle connections cannot lock out a health check. A new connection is refused only if every open connection has a
+    request in flight.
 
     Args:
-        server: The `uvicorn.Server` whose application answers. It listens on no socket itself.
-        tls: The context for TLS; None for plain HTTP.
-        http2: Makes the protocol for a client that speaks HTTP/2; None to treat that as an invalid request.
-        connections_max: The number of connections that may be open.
+        sockets: The listening sockets.
+        server: The `uvicorn.Server` whose application handles the requests. It does not listen on any socket itself.
+        tls: The TLS context, or None for plain HTTP.
+        http2: Creates the protocol for an HTTP/2 client. If None, HTTP/2 is treated as an invalid request.
+        connections_max: The maximum number of open connections.
     """
 
     def __init__(
@@ -113,7 +124,7 @@ class HttpListener:
         self._warned_at = -inf
 
     def start(self) -> None:
-        """Accept connections, and check their time limits."""
+        """Start accepting connections and enforcing their timeouts."""
         for each in self._sockets:
             each.setblocking(False)
         self._check()
@@ -130,7 +141,7 @@ class HttpListener:
                 connection.abort()
 
     def abort_all(self) -> None:
-        """Close every connection at once."""
+        """Close every connection immediately, discarding unsent data."""
         for connection in list(self.connections):
             connection.abort()
 
@@ -138,7 +149,8 @@ class HttpListener:
         loop = asyncio.get_running_loop()
         self._timer = loop.call_later(CHECK_SECONDS, self._check)
         for each in self._sockets:
-            loop.add_reader(each.fileno(), self._accept, each)  # again, in case `_accept` has failed
+            # Register the socket again, because `_accept` unregisters it after an error.
+            loop.add_reader(each.fileno(), self._accept, each)
         now = loop.time()
         for connection in list(self.connections):
             connection.check(now)
@@ -166,7 +178,7 @@ class HttpListener:
                 return  # the descriptor of the evicted connection is closed in the next iteration
 
     def _evict(self) -> bool:
-        """Close the connection that has waited longest for its client. Returns whether any connection was waiting."""
+        """Close the connection that has waited longest for its client, and return whether there was one."""
         oldest = min(self.connections, key=HttpConnection.waiting_since)
         if oldest.waiting_since() == inf:
             return False
@@ -189,12 +201,11 @@ class HttpListener:
 
 
 class HttpConnection(asyncio.Protocol):
-    """One accepted connection. It passes everything on to the protocol that the client speaks.
-
-    Attributes: protocol: uvicorn's protocol or an `Http2Protocol`; None until the first bytes say which.
+    """One accepted connection, which enforces limits and forwards its input to the HTTP/1.1 or HTTP/2 protocol.
 
     Attributes:
-        is_streaming: Whether a response is being sent in several parts, as that of a watch is.
+        protocol: uvicorn's protocol or an `Http2Protocol`. None until the first bytes identify the HTTP version.
+        is_streaming: Whether a streaming response is in progress, such as an etcd watch.
     """
 
     def __init__(self, listener: HttpListener, accepted: socket.socket) -> None:
@@ -203,27 +214,31 @@ class HttpConnection(asyncio.Protocol):
         self._listener = listener
         self._socket = accepted
         self._loop = asyncio.get_running_loop()
-        self._transport: Any = None  # until the TLS handshake is done
+        self._transport: Any = None  # None until the TLS handshake is done
         self._is_tls = False
         self._is_http2 = False
         self._unparsed = bytearray()
-        self._is_paused = False  # the transport does not read
-        self._is_held = False  # uvicorn wants no more input until the application has taken what there is
-        self._since = self._loop.time()  # when the wait for the client began
-        self._header_bytes = 0  # parsed since the end of the last headers, part of a body, or request
-        self._body_bytes = 0  # parsed since `_since`
-        self._is_in_request = False  # a request has begun to arrive, and is not complete
+        self._is_paused = False
+        # Set while uvicorn waits for the application to consume the buffered input.
+        self._is_held = False
+        self._since = self._loop.time()
+        # Bytes parsed since the parser last completed the headers, a body chunk or a request.
+        self._header_bytes = 0
+        self._body_bytes = 0  # parsed since `_wait_started_at`
+        self._is_in_request = False  # a request has partially arrived
         self._is_in_body = False
-        self._received = 0  # complete requests
+        self._received = 0  # counts only complete requests
         self._answered = 0
-        self._cycles: deque[Any] = deque()  # uvicorn's state of each request that has no complete response yet
-        self._progress = (0, 0, 0)  # as of the last check
+        # uvicorn's state for each request whose response is not complete yet.
+        self._cycles: deque[Any] = deque()
+        self._progress = (0, 0, 0)  # at the last timeout check
         self._stalled_since = inf
 
     async def open(self, tls: ssl.SSLContext | None) -> None:
         """Hand the socket to the event loop, and do the TLS handshake if there is one."""
         self._is_tls = tls is not None
-        keep_alive(self._socket)  # or the watch of a client whose host has vanished would last forever
+        # Otherwise the watch of a client whose host has vanished would last forever.
+        keep_alive(self._socket)
         try:
             await self._loop.connect_accepted_socket(lambda: self, self._socket, ssl=tls)
         except OSError as error:
@@ -231,7 +246,7 @@ class HttpConnection(asyncio.Protocol):
             self._listener.connections.discard(self)
 
     def abort(self) -> None:
-        """Close at once, and discard what is not sent yet."""
+        """Close the connection immediately, discarding unsent data."""
         self._listener.connections.discard(self)
         if self._transport is not None:
             self._transport.abort()
@@ -242,7 +257,7 @@ class HttpConnection(asyncio.Protocol):
     # -- time limits ---------------------------------------------------------------------------------------------------
 
     def waiting_since(self) -> float:
-        """Return since when the connection has waited for its client; infinity while the client waits for it."""
+        """Return the time at which the connection started waiting for its client, or infinity if it is not waiting."""
         return self._stalled_since if self._is_busy else self._since
 
     @property
@@ -263,7 +278,8 @@ class HttpConnection(asyncio.Protocol):
                 self.abort()
             return
         if self._is_tls and self._transport.is_closing():
-            return  # the event loop limits the shutdown of TLS, and the transport may answer no questions now
+            # The event loop has its own timeout for the TLS shutdown, and the transport's methods may fail during it.
+            return
         unsent = self._transport.get_write_buffer_size()
         progress = (unsent, len(self._unparsed), self._answered)
         if not (unsent or self._is_paused):
@@ -271,8 +287,8 @@ class HttpConnection(asyncio.Protocol):
         elif progress != self._progress or self._stalled_since == inf:
             self._stalled_since = now
         self._progress = progress
-        # A watch may fall behind its events for any time: it continues from the history, and holds one message.
-        # But while reading is paused, its client could disconnect unnoticed.
+        # A watch may lag behind its events indefinitely, because it resumes from the history and buffers only one
+        # message. But while reading is paused, its client could disconnect unnoticed.
         if now - self._stalled_since > UNREAD_SECONDS and (self._is_paused or not self.is_streaming):
             self.abort()
         elif self._is_busy:
@@ -296,7 +312,7 @@ class HttpConnection(asyncio.Protocol):
             self._transport.write(_refusal(status, text))
         self._transport.close()
 
-    # -- what the transport calls --------------------------------------------------------------------------------------
+    # -- callbacks from the transport ----------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport
@@ -304,10 +320,10 @@ class HttpConnection(asyncio.Protocol):
     def connection_lost(self, error: Exception | None) -> None:
         self._listener.connections.discard(self)
         self._unparsed.clear()
-        for cycle in self._cycles:  # uvicorn tells only the last of several pipelined requests
+        for cycle in self._cycles:  # uvicorn notifies only the last of several pipelined requests
             cycle.disconnected = True
             cycle.message_event.set()
-        # Without reference cycles, the buffers are freed now. A server collects garbage seldom.
+        # Break reference cycles so that the buffers are freed now, because a server rarely collects garbage.
         self._cycles.clear()
         protocol, self.protocol = self.protocol, None
         if protocol is not None:
@@ -374,49 +390,49 @@ class HttpConnection(asyncio.Protocol):
         if self._unparsed:
             self._loop.call_soon(self._parse)
 
-    # -- what uvicorn's protocol calls ---------------------------------------------------------------------------------
+    # -- callbacks from uvicorn's protocol -----------------------------------------------------------------------------
 
     def pause_reading(self) -> None:
-        """Give the parser no more input."""
+        """Stop feeding input to the HTTP parser."""
         self._is_held = True
 
     def resume_reading(self) -> None:
-        """Give the parser input again."""
+        """Resume feeding input to the HTTP parser."""
         self._is_held = False
         self._parse_soon()
 
     def on_request_begun(self) -> None:
-        """Note that a request has begun to arrive. Harmless when repeated."""
+        """Record that a request has started to arrive. Repeated calls for the same request have no effect."""
         if not self._is_in_request:
             self._is_in_request = True
             self._restart_wait()
 
     def on_headers(self) -> None:
-        """Note the end of a request's headers."""
+        """Record that a request's headers are complete."""
         self._header_bytes = 0
         self._is_in_body = True
 
     def on_cycle(self, cycle: Any) -> None:
-        """Note uvicorn's state of the request whose headers have just ended."""
+        """Track uvicorn's `RequestResponseCycle` for the request whose headers were just parsed."""
         self._cycles.append(cycle)
 
     def on_body(self, size: int) -> None:
-        """Note that `size` bytes of a body have arrived."""
+        """Record that `size` bytes of a request body have arrived."""
         self._header_bytes = 0
         self._body_bytes += size
         if self._body_bytes >= PROGRESS_BYTES:
             self._restart_wait()
 
     def on_request_complete(self) -> None:
-        """Note the end of a request."""
+        """Record that a request has been received completely."""
         self._header_bytes = 0
         self._is_in_request = False
         self._is_in_body = False
         self._received += 1
 
     def on_response_complete(self) -> None:
-        """Note the end of a response, which may come before the end of its request."""
-        if self._cycles:  # unless the connection is lost
+        """Record that a response is complete, which may happen before its request has fully arrived."""
+        if self._cycles:  # empty if the connection was lost
             self._cycles.popleft()
         self._answered += 1
         self._restart_wait()
@@ -428,13 +444,13 @@ class HttpConnection(asyncio.Protocol):
 
 
 def _observed(protocol: Any) -> Any:
-    """Subclass uvicorn's protocol for httptools or for h11, so that it reports its progress to an `HttpConnection`.
+    """Subclass uvicorn's httptools or h11 protocol, so that it reports its progress to an `HttpConnection`.
 
-    Its requests also say by `PRINCIPAL` whose certificate the caller has.
+    The subclass also adds the identity from the caller's certificate to each request's scope, under `PRINCIPAL`.
     """
     import h11  # uvicorn requires it
 
-    class Observed(protocol):  # type: ignore[misc]  # one of two classes
+    class Observed(protocol):  # type: ignore[misc]  # the base class is chosen at run time
         app: Any
         flow: Any
 
@@ -463,7 +479,7 @@ def _observed(protocol: Any) -> Any:
         def connection_lost(self, error: Exception | None) -> None:
             super().connection_lost(error)
             if hasattr(self, "conn"):
-                del self.conn.next_event  # a reference cycle
+                del self.conn.next_event  # breaks a reference cycle
 
         @property
         def cycle(self) -> Any:
@@ -517,6 +533,6 @@ def _observed(protocol: Any) -> Any:
 
 
 def _refusal(status: HTTPStatus, text: str) -> bytes:
-    """Return a whole response that ends its connection."""
+    """Return a complete HTTP/1.1 error response with `connection: close`."""
     headers = f"content-type: {TEXT}\r\ncontent-length: {len(text) + 1}\r\nconnection: close"
     return f"HTTP/1.1 {status.value} {status.phrase}\r\n{headers}\r\n\r\n{text}\n".encode()

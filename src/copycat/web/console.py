@@ -1,14 +1,14 @@
-"""The console: a page for browsers that shows a cluster, and the JSON that it reads.
+"""The web console: a browser page that shows a cluster, and the JSON endpoints that the page reads.
 
-It is an ASGI application without a framework. `copycat server --http` serves it, or users mount it into a program of
-their own. The page is a few files of this package: nothing is built, and nothing is loaded from elsewhere. The runbooks
-are among them, because people on call may have neither the repository nor a way out.
+It is an ASGI application that needs no framework. `copycat server --http` serves it, or users mount it in their own
+program. The page consists of a few static files in this package, with no build step and no external assets. The
+runbooks are included, because an on-call operator may have neither the repository nor internet access.
 
-Resources and sessions are read some at a time, as plain values. Reading creates nothing, and no request is large, so
-the member that answers can continue to lead.
+Resources and sessions are read page by page, as plain values. Reading creates nothing, and every request is small, so
+the member that serves the console can remain the leader.
 
-Keys and values come from users. They travel as JSON, and the page turns them into text nodes. Its policy forbids any
-other script, in case one does get in.
+Keys and values are untrusted user data. They are sent as JSON, and the page inserts them as text nodes. As a second
+defence, the content security policy forbids all other scripts.
 """
 
 import inspect
@@ -76,15 +76,18 @@ FOREIGN: Final = (
 
 
 class Console:
-    """Shows the cluster that `cc` belongs to: `app.mount("/copycat", Console(cc))`.
-
-    Raises ConfigurationError if `cc` is not a Copycat.
+    """An ASGI application that shows a cluster in a browser: `app.mount("/copycat", Console(cc))`.
 
     Args:
-        cc: a Copycat, of `copycat` or `copycat.blocking`, which may be opened later; or a RaftServer.
-        allow: called with the ASGI scope of each request, and the name of an action, or None to look. It returns
-            whether that is allowed. It may be a coroutine function. None: callers from this host may look.
-        acts: whether these callers may also change the leader, take snapshots, end sessions.
+        cc: A Copycat from `copycat` or `copycat.blocking`, which may be opened later, or a RaftServer.
+        allow: Decides whether a request is allowed. It is called with the request's ASGI scope and the name of an
+            action, or None for read-only access, and may be a coroutine function. By default, only callers on this host
+            have access.
+        acts: Whether callers on this host may also transfer leadership, take snapshots and end sessions. It applies
+            only if `allow` is None.
+
+    Raises:
+        ConfigurationError: If `cc` is not a Copycat.
     """
 
     def __init__(self, cc: Any, *, allow: Allow | None = None, acts: bool = False) -> None:
@@ -93,9 +96,9 @@ class Console:
         self._acts = acts
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer one request."""
+        """Handle one ASGI request."""
         if scope["type"] != "http":
-            return  # a server asks whether the application has something to do at its start
+            return  # for example, the server's lifespan events
         try:
             await self._answer(scope, receive, send)
         except HttpError as refusal:
@@ -125,9 +128,11 @@ class Console:
             raise HttpError(404, "there is nothing here; the console begins one level up")
 
     async def _act(self, scope: Scope, receive: Receive) -> None:
-        """Do what `{"action": name, "of": …}` asks for, and log who asks.
+        """Log and perform the action that the request body `{"action": name, "of": …}` describes.
 
-        Raises HttpError, also for whatever does not come from this very page: a browser is led by others, too.
+        Raises:
+            HttpError: If the action is invalid, forbidden or fails. To prevent cross-site request forgery, this
+                includes any request that does not come from the console's own page.
         """
         if scope["method"] != "POST" or not is_of_own_page(scope):
             raise HttpError(403, "only the console's own page may ask for this")
@@ -147,7 +152,7 @@ class Console:
         await _or_refused(do(self._source, of))
 
     async def _require_allowed(self, scope: Scope, action: str | None) -> None:
-        """Raises HttpError."""
+        """Raise HttpError 403 unless the caller may perform `action`, or may view the console if that is None."""
         if await self._is_allowed(scope, action):
             return
         if self._allow is None and not is_local(scope):
@@ -155,7 +160,7 @@ class Console:
         raise HttpError(403, f"you may not ask for this: {action}" if action else "you may not see the console")
 
     async def _is_allowed(self, scope: Scope, action: str | None) -> bool:
-        """Whether the caller may look, or have this done."""
+        """Return whether the caller may perform `action`, or may view the console if that is None."""
         if self._allow is None:
             return is_local(scope) and (action is None or self._acts)
         allowed = self._allow(scope, action)
@@ -163,7 +168,7 @@ class Console:
 
 
 async def _or_refused(work: Awaitable[T]) -> T:
-    """Return the result of the work, or its refusal. Raises HttpError, which says why nothing does."""
+    """Await `work` and return its result, converting Copycat errors and timeouts to HttpError."""
     try:
         return await work
     except UnknownResourceError as error:
@@ -179,9 +184,10 @@ async def _or_refused(work: Awaitable[T]) -> T:
 
 
 def _path_of(scope: Scope) -> str | None:
-    """Return what is asked for below where the console is mounted; None for that place without a slash after it.
+    """Return the request path relative to the console's mount point.
 
-    Some frameworks take the place away from the path, and others leave it.
+    The result is None for the mount point itself without a trailing slash. Some frameworks strip the mount point from
+    the path, and others do not, so this handles both cases.
     """
     path = scope["path"]
     root = scope.get("root_path", "")
@@ -199,17 +205,17 @@ ACTIONS: Final[dict[str, tuple[type, Callable[[Source, Any], Awaitable[None]]]]]
     "snapshot": (type(None), lambda source, _: source.take_snapshot()),
     "end session": (int, lambda source, session_id: source.end_session(session_id)),
 }
-"""By name: what `of` has to be, and what does it."""
+"""Maps each action's name to the required type of its `of` argument, and the function that performs it."""
 
 Asked = dict[str, str]
-"""The query of a request: the last value of each name."""
+"""The query parameters of a request. If a name is repeated, the last value wins."""
 
 
 async def resources(source: Source, asked: Asked) -> dict[str, Any]:
-    """Some resources whose paths begin with a `prefix`, `after` another: `path`, `type`, and `brief`, in numbers or
-    None.
+    """Return one page of the resources whose paths start with `prefix` and sort after `after`.
 
-    `hidden`: there are none that the reader may see, and there may be others.
+    Each resource has a `path`, a `type`, and a `brief` with summary numbers or None. `hidden` is true if the page is
+    empty and permissions may hide resources from the user.
     """
     reader = PageReader(source.ask)
     rows = await reader.ask_one(CATALOG, LIST, asked.get("prefix", ""), asked.get("after", ""), reader.rows + 1)
@@ -235,10 +241,12 @@ async def resources(source: Source, asked: Asked) -> dict[str, Any]:
 
 
 async def resource(source: Source, asked: Asked) -> dict[str, Any]:
-    """Show what the resource at a `path` holds: of a map or a set the entries whose keys begin with a `prefix`, `after`
-    another.
+    """Return the contents of the resource at `path`.
 
-    Raises UnknownResourceError.
+    For a map or a set, return one page of the entries whose keys start with `prefix` and sort after `after`.
+
+    Raises:
+        UnknownResourceError: If there is no such resource.
     """
     reader = PageReader(source.ask)
     path = asked.get("path", "")
@@ -253,7 +261,7 @@ async def resource(source: Source, asked: Asked) -> dict[str, Any]:
 
 
 async def sessions(source: Source, asked: Asked) -> dict[str, Any]:
-    """Some sessions `after` another, in the order in which they began. `name`: a part of theirs."""
+    """Return one page of the sessions after the id `after`, oldest first, whose names contain `name`."""
     after = asked.get("after", "0")
     if not (after.isascii() and after.isdigit()):
         raise HttpError(400, f"sessions are listed after the number of one, not {after!r:.50}")
@@ -270,11 +278,14 @@ async def sessions(source: Source, asked: Asked) -> dict[str, Any]:
 
 
 PAGES_MAX: Final = 10
-"""Of paths, when it is looked for what a session holds."""
+"""The maximum number of pages of the resource catalog that are scanned for the locks that sessions hold."""
 
 
 async def _held_by(reader: PageReader, sessions: Container[int]) -> dict[int, list[str]]:
-    """Return what each of these sessions holds, by path. Of very many resources only the first are looked at."""
+    """Return the paths of the resources that each given session holds, by session id.
+
+    Only the first `CATALOG_PAGES_MAX` pages of the resource catalog are scanned.
+    """
     found: dict[int, list[str]] = {}
     after = ""
     for _ in range(PAGES_MAX):
@@ -297,13 +308,15 @@ HELD: Final = {name for name, kind in KINDS.items() if kind.is_claimed and not k
 
 
 async def long_waits(source: Source) -> dict[str, Any]:
-    """List where one session waits for what another holds for long: a program stands still though nothing is wrong with
-    the cluster. An election or a queue is left out, because there it is usual to wait.
+    """Return the locks that one session has held for a long time while another session waits.
 
-    `waits`: the longest held first, each with its `path`, how many hold and wait, and who holds it since when; `more`:
-    how many others there are.
+    Such a lock blocks a program even though the cluster is healthy. Elections and queues are excluded, because waiting
+    is normal there. Only the first `PAGE_MAX` resources are scanned, and each lock is queried for only one holder and
+    one waiter.
 
-    It looks at the first PAGE_MAX resources, however many there are, and asks each lock for one holder and one claim.
+    Returns:
+        A JSON object. `waits` lists the longest-held locks first, each with its `path`, the numbers of holders and
+        waiters, and its first holder's identity and age. `more` is the number of further such locks.
     """
     (rows,) = await source.ask([(CATALOG, LIST, "", "", PAGE_MAX)])
     held = [(path, target) for path, target, name, *_ in found_or_raised(rows) if name in HELD]
@@ -311,7 +324,7 @@ async def long_waits(source: Source) -> dict[str, Any]:
     found = [
         (path, line)
         for (path, _), line in zip(held, lines, strict=True)
-        if not isinstance(line, Exception) and _is_long(*line)  # an error: it is gone, or may not be seen
+        if not isinstance(line, Exception) and _is_long(*line)  # skip deleted or unreadable locks
     ]
     found.sort(key=lambda each: -_age(each[1][2]))
     shown = found[:SHOWN_MAX]
@@ -324,7 +337,7 @@ def _is_long(_holding: int, _waiting: int, holders: list[list[int]], line: list[
 
 
 def _age(claims: list[list[int]]) -> float:
-    """Return the age of the first, in ms. A claim of unknown age counts as the oldest."""
+    """Return the age of the first lock request in milliseconds, or infinity if its age is unknown."""
     age_ms = claims[0][2]
     return float("inf") if age_ms == UNKNOWN_AGE else age_ms
 
@@ -348,4 +361,4 @@ READERS: Final[dict[str, Callable[[Source, Asked], Awaitable[Any]]]] = {
     "resource.json": resource,
     "sessions.json": sessions,
 }
-"""By the path that the page asks for."""
+"""Maps the path of each JSON endpoint to the function that produces its response."""

@@ -1,7 +1,8 @@
-"""The metrics of a member. Each name exists from the start, at 0.
+"""The Prometheus metrics of a member. Every metric exists from startup, with the value 0.
 
-Labels are fixed words and ids of members: text that users choose could make any number of series. The one exception is
-the path of a queue, by which workers are scaled, and only so many of these are named.
+Label values are fixed words or member ids, because user-chosen text could create an unbounded number of series. The one
+exception is the path of a queue, which is needed to autoscale workers. Only a limited number of queues get their own
+series.
 """
 
 import asyncio
@@ -28,29 +29,29 @@ COUNTER = "counter"
 
 ROLES = ("forming", "follower", "candidate", "leader", "passive", "halted")
 REASONS = (Reason.GAP, Reason.OVERLOADED, Reason.TOO_LARGE, Reason.MALFORMED, Reason.NO_SPACE, Reason.NO_MEMORY)
-"""Why commands are rejected."""
+"""The reasons for rejecting commands, which are the label values of `copycat_rejected_total`."""
 
 SHIPPED, OTHER = "copycat.", "other"
-"""What the names of shipped types begin with, and the label of all others."""
+"""The prefix of built-in type names, and the label value under which all other resource types are counted."""
 
 QUEUES_MAX = 100
-"""So many queues have series of their own, the first by path. The others are added up under the path ""."""
+"""The number of queues, in order of path, that get their own series. The rest are summed under the path ""."""
 
 BUCKET_BITS = range(16, 35)
-"""Of the nanoseconds at which buckets end: from 65 µs to 17 s."""
+"""Histogram buckets end at 2**n nanoseconds for each n in this range, from 65 µs to 17 s."""
 
 BOUNDS = tuple((1 << bits) / 1e9 for bits in BUCKET_BITS)
-"""The same in seconds."""
+"""The upper bounds of the histogram buckets, in seconds."""
 
 BOUND_NAMES = tuple(map(repr, BOUNDS))
 
 
 @dataclass(frozen=True, slots=True)
 class Metric:
-    """A name with all its values, at one moment.
+    """A snapshot of one gauge or counter, with a value for each combination of labels.
 
     Attributes:
-        rows: by the values of the labels.
+        samples: Maps a tuple of label values to the metric's value.
     """
 
     name: str
@@ -62,10 +63,10 @@ class Metric:
 
 @dataclass(frozen=True, slots=True)
 class Durations:
-    """A histogram at one moment.
+    """A snapshot of a histogram of durations.
 
     Attributes:
-        buckets: how many took no longer than each of BOUNDS.
+        buckets: The cumulative count for each upper bound in `BUCKET_BOUNDS_SECONDS`.
     """
 
     name: str
@@ -76,19 +77,22 @@ class Durations:
 
 
 class Meter:
-    """Reads what one server counts. Used on its loop only, once it is open or halted."""
+    """Reads the metrics of one server. Use it only on the server's event loop, once the server is open or halted."""
 
     def __init__(self, server: RaftServer) -> None:
         self.server = server
         self._resources: dict[str, int] = {}
-        self._queues: list[tuple[str, int]] = []  # path and target, in order
-        self._seen: object = None  # what these were counted in
+        self._queues: list[tuple[str, int]] = []  # (path, resource id), sorted
+        self._seen: object = None  # identifies the set of resources that was last counted
 
     def read(self, *, names_paths: bool = True) -> list[Metric | Durations]:
-        """All of it.
+        """Return the current values of all metrics.
 
         Args:
-            names_paths: False adds all queues up. Raises ClosedError before the server is open.
+            include_paths: Whether queues are labelled with their paths. If False, all queues are summed in one series.
+
+        Raises:
+            ClosedError: If the server is not open yet.
         """
         server = self.server
         status = self.server.status()
@@ -119,7 +123,10 @@ class Meter:
         yield _by("queue_items_set_aside", GAUGE, "Items that failed too often, likewise", "path", aside)
 
     def _look_at_resources(self, driver: Driver | None) -> None:
-        """Counted again only when there are others: ids only grow, so their number and the newest one show that."""
+        """Recount the resources by type, and list the queues, if the set of resources has changed.
+
+        Resource ids only increase, so any change alters either the number of resources or the highest id.
+        """
         hosts = driver.executor.machines.hosts if driver is not None else {}
         seen = (id(hosts), len(hosts), max(hosts, default=0))
         if seen != self._seen:
@@ -212,13 +219,13 @@ def _durations(name: str, text: str, histogram: Histogram) -> Durations:
     return Durations(name, text, buckets, histogram.count, histogram.total_ns / 1e9)
 
 
-# -- as text -----------------------------------------------------------------------------------------------------------
+# -- the text format ---------------------------------------------------------------------------------------------------
 
 TEXT_FORMAT = "text/plain; version=0.0.4; charset=utf-8"
 
 
 def as_text(metrics: Sequence[Metric | Durations]) -> bytes:
-    """The exposition format that Prometheus reads, and whatever else reads what is made for it.
+    """Encode metrics in the Prometheus text exposition format.
 
     Source: Prometheus documentation, "Exposition formats", version 0.0.4.
     """
@@ -235,7 +242,7 @@ def as_text(metrics: Sequence[Metric | Durations]) -> bytes:
     return "\n".join([*lines, ""]).encode()
 
 
-SERIES_KEPT = 1024  # whose names are written once
+SERIES_KEPT = 1024  # formatted series names
 
 _ESCAPES = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
 
@@ -260,12 +267,13 @@ ANSWER_SECONDS = 1.0
 
 
 class Collector:
-    """The metrics of `cc`, as prometheus-client wants them: `REGISTRY.register(Collector(cc))`.
-
-    Raises ConfigurationError for a client, which counts nothing, and without prometheus-client.
+    """Exposes a replica's metrics to prometheus-client: `REGISTRY.register(Collector(cc))`.
 
     Args:
-        cc: a Copycat with a replica, of `copycat` or `copycat.blocking`. It may be opened later.
+        cc: A Copycat with a replica, from `copycat` or `copycat.blocking`. It may be opened later.
+
+    Raises:
+        ConfigurationError: If `cc` is a client, which has no metrics, or prometheus-client is not installed.
     """
 
     def __init__(self, cc: Any) -> None:
@@ -273,7 +281,7 @@ class Collector:
             import prometheus_client.core as families
         except ImportError as error:
             raise ConfigurationError("Collector is for prometheus-client: pip install prometheus-client") from error
-        copycat = getattr(cc, "_awaited", cc)  # what one of copycat.blocking stands on
+        copycat = getattr(cc, "_awaited", cc)  # unwrap a blocking Copycat
         if not isinstance(copycat, Copycat) or not hasattr(copycat, "server"):
             raise ConfigurationError(f"{cc!r} has no replica, so it has no metrics: scrape the servers, with --http")
         self._families: Any = families
@@ -281,11 +289,11 @@ class Collector:
         self._meter: Meter | None = None
 
     def describe(self) -> list[Any]:
-        """Nothing: else a registry would collect once to see which names there are, before `cc` is open."""
+        """Return an empty list, so that the registry does not call `collect` on registration, before `cc` is open."""
         return []
 
     def collect(self) -> Iterator[Any]:
-        """All metrics as they are now; none while the replica is not open, or runs in another process."""
+        """Yield the current metrics, or nothing if the replica is not open or runs in another process."""
         for each in self._read():
             yield self._histogram(each) if isinstance(each, Durations) else self._family(each)
 

@@ -1,10 +1,10 @@
-"""The cluster at a glance: what is wrong and what to do, what has happened, and how each member is.
+"""Builds the console's cluster overview: current problems with advice, recent incidents, and each member's state.
 
-Each member reports its own problems. This module adds the members that do not answer.
+Each member reports its own problems. This module adds the members that do not respond.
 
-The console asks a `Source`: the member that serves it, or a client of the cluster. Both answer the same queries of
-state machines, so the code for the pages exists once. A member's own state can be read without a leader or a majority,
-which is when people need it most.
+The console reads from a `ConsoleBackend`, which wraps either the member that serves the console or a client of the
+cluster. Both run the same state machine queries, so the pages are implemented only once. A member's local state can be
+read without a leader or a quorum, which is when operators need the console most.
 """
 
 import asyncio
@@ -46,40 +46,49 @@ ACTION_SECONDS: Final = 5.0
 SNAPSHOT_SECONDS: Final = 60.0
 
 AT_ONCE: Final = 50
-"""Questions that a member answers in a row, in about two milliseconds: it has other work to do."""
+"""The number of console queries that a member runs before yielding to the event loop. They take about 2 ms."""
 
 Question = tuple[Any, ...]
-"""Target, id of a query, and its arguments."""
+"""A state machine query: the resource's id, the query's operation id, and then its arguments."""
 
 
 class Source(Protocol):
-    """A source that the console asks. Its methods raise CopycatError, and TimeoutError without an answer in time."""
+    """The interface through which the console reads and administers a cluster.
+
+    Its methods raise CopycatError on failure, and TimeoutError if there is no response in time.
+    """
 
     async def ask(self, questions: Sequence[Question]) -> list[Any]:
-        """The result of each query; where there is none, the error that says why."""
+        """Run the queries and return their results. The result of a failed query is its exception."""
 
     async def statuses(self, details: Details) -> tuple[str, Answers]:
-        """Ask each member of the cluster about itself, with these details; returns who was asked, and the answers by
-        id."""
+        """Request every member's status, with the given details.
+
+        Returns:
+            The id of the local member ("" for a client), and the statuses by member id.
+        """
 
     async def own_quotas(self) -> list[Any]:
-        """The quotas of a reader who may not see all, as rows of `Quotas.usage`; none while they cannot be asked."""
+        """Return the quotas that apply to a user who may not see all quotas, as rows of `Quotas.usage`.
+
+        The list is empty if the quotas cannot be queried at the moment.
+        """
 
     async def hand_over(self, member: str) -> None:
-        """Let this member lead."""
+        """Transfer leadership to `member`."""
 
     async def end_session(self, session_id: int) -> None:
-        """Have every leader leave the session unanswered until it expires."""
+        """End a client's session: leaders stop responding to the session, so that it expires."""
 
     async def take_snapshot(self) -> None:
-        """Have the member that is asked here take one."""
+        """Make the local member take a snapshot."""
 
 
 class MemberSource:
-    """The member of this process, which may see everything.
+    """A console backend that reads from the member in this process, without permission checks.
 
     Args:
-        client: what the process itself uses the cluster with, if it does.
+        client: The client through which this process uses the cluster, if it has one.
     """
 
     def __init__(self, server: RaftServer, client: RaftClient | None = None) -> None:
@@ -87,7 +96,7 @@ class MemberSource:
         self._client = client
 
     async def ask(self, questions: Sequence[Question]) -> list[Any]:
-        """See `Source.ask`."""
+        """Run the queries against the local member's state."""
         loop = _loop_of(self._server)
         return await run_on(loop, self._ask(questions), seconds=ANSWER_SECONDS)
 
@@ -105,7 +114,7 @@ class MemberSource:
         return results
 
     async def statuses(self, details: Details) -> tuple[str, Answers]:
-        """See `Source.statuses`. The member itself is asked without a connection."""
+        """Read the local member's status directly, and request the other members' statuses over the network."""
         loop = _loop_of(self._server)
         return await run_on(loop, self._statuses(details), seconds=ANSWER_SECONDS)
 
@@ -120,19 +129,18 @@ class MemberSource:
         return own["id"], dict(sorted({own["id"]: own, **dict(zip(names, answers, strict=True))}.items()))
 
     async def own_quotas(self) -> list[Any]:
-        """See `Source.own_quotas`. A member sees all."""
+        """Return an empty list, because a member's status already includes all quotas."""
         return []
 
     async def hand_over(self, member: str) -> None:
-        """See `Source.hand_over`."""
         loop = _loop_of(self._server)
         asked = ChangeRequest(Change.TRANSFER, member)
         work = change_members(self._server.transport, self._addresses, asked, ACTION_SECONDS)
         await run_on(loop, work, seconds=ACTION_SECONDS + 1)
 
     async def end_session(self, session_id: int) -> None:
-        """See `Source.end_session`."""
-        if self._client is not None:  # a member that is alone cannot be dialled
+        # A standalone member has no address to connect to, so use its in-process client.
+        if self._client is not None:
             await ClientSource(self._client).end_session(session_id)
             return
         loop = _loop_of(self._server)
@@ -141,7 +149,6 @@ class MemberSource:
         await run_on(loop, work, seconds=ACTION_SECONDS + 1)
 
     async def take_snapshot(self) -> None:
-        """See `Source.take_snapshot`."""
         loop = _loop_of(self._server)
         await run_on(loop, self._take_snapshot(), seconds=SNAPSHOT_SECONDS)
 
@@ -155,8 +162,9 @@ class MemberSource:
 
 
 class ClientSource:
-    """The cluster that a client is connected to; while there is no leader, the member that has applied most. What the
-    client may not see is not shown.
+    """A console backend that reads through a client, and shows only the data that the client's user may see.
+
+    While there is no leader, it reads from the member with the highest applied index.
     """
 
     def __init__(self, client: RaftClient) -> None:
@@ -164,7 +172,7 @@ class ClientSource:
         self._gets_quotas = True
 
     async def ask(self, questions: Sequence[Question]) -> list[Any]:
-        """See `Source.ask`."""
+        """Run the queries through the client's session, or against one member's stale state if it is disconnected."""
         loop = _loop_of(self._client)
         return await run_on(loop, self._ask(questions), seconds=ANSWER_SECONDS)
 
@@ -175,19 +183,18 @@ class ClientSource:
             return await _answers_of(alone, questions)
 
     async def statuses(self, details: Details) -> tuple[str, Answers]:
-        """See `Source.statuses`."""
         loop = _loop_of(self._client)
         return "", await run_on(loop, self._client.statuses(STATUS_SECONDS, details), seconds=ANSWER_SECONDS)
 
     async def own_quotas(self) -> list[Any]:
-        """See `Source.own_quotas`."""
         if not self._gets_quotas:
             return []
         loop = _loop_of(self._client)
         try:
             work = self._client.administer(Act.QUOTAS, timeout=ANSWER_SECONDS)
             rows: list[Any] = (await run_on(loop, work, seconds=ANSWER_SECONDS + 1))["usage"]
-        except PermissionDeniedError:  # by an earlier release, which logs each attempt
+        # An earlier release refuses this request and logs every attempt, so stop sending it.
+        except PermissionDeniedError:
             self._gets_quotas = False
             return []
         except (CopycatError, TimeoutError):
@@ -195,18 +202,16 @@ class ClientSource:
         return rows
 
     async def hand_over(self, member: str) -> None:
-        """See `Source.hand_over`."""
         loop = _loop_of(self._client)
         await run_on(loop, self._client.transfer_leadership(member, ACTION_SECONDS), seconds=ACTION_SECONDS + 1)
 
     async def end_session(self, session_id: int) -> None:
-        """See `Source.end_session`."""
         loop = _loop_of(self._client)
         work = self._client.administer(Act.END_SESSION, session_id, timeout=ACTION_SECONDS)
         await run_on(loop, work, seconds=ACTION_SECONDS + 1)
 
     async def take_snapshot(self) -> None:
-        """See `Source.take_snapshot`."""
+        """Raise ConfigurationError, because only a member can take a snapshot."""
         raise ConfigurationError("a snapshot is taken by a member, and this is the console of a client")
 
 
@@ -220,7 +225,7 @@ async def _answers_of(client: RaftClient, questions: Sequence[Question]) -> list
 
 
 def _loop_of(opened: RaftServer | RaftClient) -> asyncio.AbstractEventLoop:
-    """Raises ClosedError where it is not open."""
+    """Return the event loop of a server or client, or raise ClosedError if it is not open."""
     if opened.loop is None:
         raise ClosedError("the Copycat of this console is not open: open it before requests come")
     return opened.loop
@@ -236,8 +241,12 @@ def _result_of(answer: bytes | None) -> Any:
 
 
 def source_of(cc: Any) -> Source:
-    """Return the source for a server or a Copycat, of `copycat` or `copycat.blocking`. Raises ConfigurationError."""
-    copycat = getattr(cc, "_awaited", cc)  # what one of copycat.blocking stands on
+    """Return the console backend for a Raft server, or for an asynchronous or blocking Copycat.
+
+    Raises:
+        ConfigurationError: If `cc` is none of these.
+    """
+    copycat = getattr(cc, "_awaited", cc)  # unwrap a blocking Copycat
     if isinstance(copycat, RaftServer):
         return MemberSource(copycat)
     if isinstance(copycat, CopycatReplica):
@@ -271,10 +280,13 @@ TITLES: Final = {
     "over_quota": "A team has reached its quota",
     "no_backup": "The last backup failed",
 }
-"""By problem, the worst first. One that is missing here is called by its name. `{member}` may be several."""
+"""The console's title for each problem, from most to least severe.
+
+A problem that is not listed is titled with its name. `{member}` may stand for several members.
+"""
 
 REFUSED: Final = "refused"
-"""The reader is, by every member. That is no problem of the cluster's."""
+"""The name of the pseudo-problem that is shown when every member refuses the console user's certificate."""
 
 REFUSING: Final = {
     REFUSED: "The cluster refuses your certificate",
@@ -282,29 +294,36 @@ REFUSING: Final = {
     "low_space": "Nothing can be written: there is too little free disk space",
     "low_memory": "Nothing can be written: {leader} has reached its memory limit",
 }
-"""Instead, while writes are refused for this."""
+"""The titles that replace those in `PROBLEM_TITLES` while the problem blocks all writes."""
 
 TOLD: Final = {"no_spare": "one more loss stops all writes; "}
-"""What a title says already of what follows."""
+"""For each problem, a prefix that is removed from its description because it repeats the title."""
 
 BEGINS_WITH_A_MEMBER: Final = ("left_behind", "unreachable")
-"""Names stay as they are; all other sentences begin with a capital."""
+"""The problems whose description starts with a member id, and therefore must not be capitalized."""
 
 UNREACHABLE_TODO: Final = "Check whether its process runs, is suspended or hangs, and start it again."
 RUNBOOKS: Final = {"unreachable": "a-member-does-not-answer", REFUSED: ""}
-"""Of problems that have none by their own name, or none at all."""
+"""The runbook for each problem that has no runbook under its own name. An empty string means no runbook."""
 
 INCIDENTS_MAX: Final = 30
 SAMPLE_MS: Final = round(SAMPLE_S * 1000)
 TOGETHER_MS: Final = 5_000
-"""What several members say alike within so long is shown once."""
+"""Matching incidents that members report within this many milliseconds are shown as one."""
 
 TERM: Final = re.compile(r"\bterm \d+")
-"""A term has one leader. Members that start, or were cut off, report it late."""
+"""Matches the term in the text of a leader change.
+
+Such incidents are merged by term rather than by time, because a term has only one leader, and a restarted or
+partitioned member reports the change late.
+"""
 
 
 async def overview(source: Source) -> dict[str, Any]:
-    """All that the page shows above resources and sessions. `hidden`: how the members are, the reader may not see."""
+    """Return the JSON object for the console's overview: problems, incidents, history, quotas and members.
+
+    Its `hidden` field is true if the user may not see the members' state.
+    """
     seen_from, answers = await source.statuses(Details(history=True, quotas=True))
     cluster = summary(answers)
     present = {name: answer for name, answer in answers.items() if has_answered(answer)}
@@ -332,9 +351,9 @@ async def overview(source: Source) -> dict[str, Any]:
 
 
 def found_problems(cluster: Answer) -> list[dict[str, Any]]:
-    """Return what is wrong, the worst first, each once for all members that report it.
+    """Return the cluster's problems, most severe first, merging the reports of different members.
 
-    It has `name`, `title`, `text`, `todo`, the name of its `runbook`, `since_ms`, and whether it `stops_writes`.
+    Each problem has a `name`, `title`, `text`, `todo`, `runbook`, `since_ms` and `stops_writes`.
     """
     answers: Mapping[str, Answer] = cluster["members"]
     found = [problem for answer in answers.values() for problem in answer.get("problems", ())]
@@ -347,7 +366,7 @@ def found_problems(cluster: Answer) -> list[dict[str, Any]]:
     elif refused_for == "no_leader" and "no_leader" not in names:
         found.append({"name": "no_leader", "member": "", "text": cluster["why_no_leader"], "todo": ""})
         names.add("no_leader")
-    if names.isdisjoint(("no_leader", "no_spare", REFUSED)):  # these tell who is missing
+    if names.isdisjoint(("no_leader", "no_spare", REFUSED)):  # these already name the unreachable members
         found += [
             {
                 "name": "unreachable",
@@ -362,13 +381,13 @@ def found_problems(cluster: Answer) -> list[dict[str, Any]]:
     for each in found:
         alike.setdefault((each["name"], each["todo"]), []).append(each)
     shown = [_problem(told, cluster["leader"], refused_for) for told in alike.values()]
-    order = [*TITLES, *(each["name"] for each in shown)]  # a newer release may know others
+    order = [*TITLES, *(each["name"] for each in shown)]  # a newer release may report unlisted problems
     shown.sort(key=lambda each: (not each["stops_writes"], order.index(each["name"])))
     return shown
 
 
 def _problem(told: list[Answer], leader: str | None, refused_for: str | None) -> dict[str, Any]:
-    """Join what several members say of one problem."""
+    """Merge several members' reports of the same problem into one JSON object."""
     name = told[0]["name"]
     stops_writes = name == refused_for and (leader is None or leader in [each["member"] for each in told])
     title = REFUSING[name].format(leader=leader) if stops_writes else _title(name, told)
@@ -384,7 +403,7 @@ def _problem(told: list[Answer], leader: str | None, refused_for: str | None) ->
 
 
 def _members(told: list[Answer]) -> str:
-    """`a, b and c`."""
+    """Return the ids of the reporting members in the form "a, b and c"."""
     *others, last = dict.fromkeys(each["member"] for each in told)
     return f"{', '.join(others)} and {last}" if others else str(last)
 
@@ -394,8 +413,9 @@ def _title(name: str, told: list[Answer]) -> str:
 
 
 def _sentence(name: str, told: list[Answer]) -> str:
-    """Return what follows the words that a line of the log begins with, for the title says that."""
-    is_of_cluster = "{member}" not in TITLES.get(name, "") or name == "no_leader"  # then one tells as much as all
+    """Return a problem's description, without the leading label that the title already conveys."""
+    # For a cluster-wide problem, one member's report is enough.
+    is_of_cluster = "{member}" not in TITLES.get(name, "") or name == "no_leader"
     text = said_together(each["text"] for each in (told[:1] if is_of_cluster else told))
     label, _, rest = text.partition(": ")
     said = (rest if rest and label.count(" ") < 4 else text).removeprefix(TOLD.get(name, ""))
@@ -403,8 +423,10 @@ def _sentence(name: str, told: list[Answer]) -> str:
 
 
 def found_incidents(answers: Iterable[Answer]) -> list[dict[str, Any]]:
-    """Return what has happened lately, the newest first: `title`, and `text`, which may be missing. If several members
-    report the same, it comes once."""
+    """Return recent incidents, newest first, merging matching reports of different members.
+
+    Each incident has a `title`, and a `text` that may be empty.
+    """
     found: list[list[Answer]] = []
     latest: dict[str, list[Answer]] = {}
     for each in sorted(
@@ -421,7 +443,7 @@ def found_incidents(answers: Iterable[Answer]) -> list[dict[str, Any]]:
 
 
 def _incident(told: list[Answer]) -> dict[str, Any]:
-    """Join what several members say of one thing that has happened."""
+    """Merge several members' reports of the same incident into one JSON object."""
     name = told[0]["name"]
     text = told[0]["text"]
     if name in TITLES:
@@ -436,10 +458,10 @@ def _incident(told: list[Answer]) -> dict[str, Any]:
 
 
 def found_history(answers: Iterable[Answer]) -> list[list[float | None]]:
-    """The last hour: when, entries a second, and the ms in which they were safe, of every ten seconds.
+    """Return the last hour's ten-second samples as [time in ms, writes per second, commit latency in ms].
 
-    Each member has seen what was written, and only its leader how long that took. So an hour with several leaders is
-    put together from all who were there.
+    Every member records the write rate, but only the leader measures the commit latency. The samples of all members are
+    therefore merged, to cover an hour with several leaders.
     """
     found: dict[int, list[float | None]] = {}
     for answer in answers:
@@ -452,8 +474,7 @@ def found_history(answers: Iterable[Answer]) -> list[list[float | None]]:
 
 
 def found_quotas(rows: Iterable[Any]) -> list[dict[str, Any]]:
-    """Return for each quota whose it is, how much is used of each number that it has, and how often something was
-    refused."""
+    """Return a JSON object for each quota, with its owner, the usage of each limit, and the number of refusals."""
     return [
         {
             "team": quotas_in_words(team),

@@ -1,6 +1,6 @@
-"""Runbooks one by one, for all who can reach a member: people on call may have neither the repository nor a way out.
+"""Renders individual runbooks for HTTP responses: as mobile-friendly HTML for browsers, or as plain text.
 
-A browser gets a page that fits a phone, and other programs text.
+Members serve the runbooks because an on-call operator may have neither the repository nor internet access.
 """
 
 import re
@@ -43,22 +43,26 @@ export COPYCAT_MEMBERS={addresses}
 
 
 def as_text(name: str) -> str:
-    """The runbook of a problem, or with this heading. Raises HttpError if there is none."""
+    """Return a runbook as plain text. `name` is the name of a problem, or the anchor of the runbook's heading.
+
+    Raises:
+        HttpError: 404 if there is no such runbook.
+    """
     heading, text = _found(name)
     return _LINK.sub(_shown, f"## {heading}\n{text}").rstrip()
 
 
 def _shown(link: re.Match[str]) -> str:
-    """A link as people read it in plain text: to another runbook with its path here, to other pages without."""
+    """Convert a Markdown link to plain text: its label, followed by the URL path if it points to another runbook."""
     label, here, target = link.groups()
     return f"{label} ({PLACE}{target})" if here else label
 
 
 def as_page(name: str, addresses: str = "") -> str:
-    """The same for a browser.
+    """Return a runbook as an HTML page.
 
     Args:
-        addresses: of the members, for its commands; "" if they are not known.
+        addresses: The members' addresses, to show with the runbook's commands. Empty if unknown.
     """
     heading, text = _found(name)
     if addresses and "`copycat " in text:
@@ -68,7 +72,7 @@ def as_page(name: str, addresses: str = "") -> str:
 
 
 def _block(text: str) -> str:
-    """One paragraph, list, table or program."""
+    """Convert one Markdown paragraph, list, table or code block to HTML."""
     if text.startswith("```"):
         return f"<pre><code>{escape(text.strip('`').strip())}</code></pre>"
     if text.startswith("|"):
@@ -81,7 +85,7 @@ def _block(text: str) -> str:
 
 
 def _table(text: str) -> str:
-    """Show each row as a list under its first cell, because a phone is too narrow for the columns."""
+    """Convert a Markdown table to one HTML list per row, because a phone is too narrow for the columns."""
     (_, *headings), _, *rows = (line.strip("| ").split(" | ") for line in text.splitlines())
     parts = []
     for first, *cells in rows:
@@ -91,7 +95,7 @@ def _table(text: str) -> str:
 
 
 def _spans(text: str) -> str:
-    """Convert what stands in a line. Only links to other runbooks lead somewhere from here."""
+    """Convert inline Markdown to HTML. Links to other runbooks are kept, and all other links become plain text."""
     parts = list[str]()
     end = 0
     for found in _SPAN.finditer(text):
@@ -115,7 +119,7 @@ def _found(name: str) -> tuple[str, str]:
 
 @cache
 def _runbooks() -> dict[str, tuple[str, str]]:
-    """Heading and text of each, by the name that links give it."""
+    """Return the heading and text of each runbook, by the anchor of its heading."""
     whole = files("copycat.web").joinpath("runbooks.md").read_text(encoding="utf-8")
     parts = [part.partition("\n") for part in whole.split("\n## ")[1:]]
     return {_anchor(heading): (heading, text) for heading, _, text in parts}
