@@ -1,1 +1,1 @@
-"""Bytes: buffers, serializer, storage and transport."""
+"""Input and output: byte buffers, serialization, on-disk storage and network transports."""

@@ -1,8 +1,8 @@
-"""Bytes with a position: what serializers of users' own types write to and read from.
+"""Byte buffers with a position, which the serializers of user-defined types write to and read from.
 
-A new buffer is for writing. `flip()` turns it round, and what was written can be read. Numbers are big-endian. With
-`offset=`, a read or write is at that place and moves no position. A failed read or write leaves the position where it
-was.
+A new buffer is ready for writing. After `flip()`, the written bytes can be read. Numbers are big-endian. A read or
+write with `offset=` uses that absolute offset and does not move the position. A failed read or write leaves the
+position unchanged.
 """
 
 import struct
@@ -10,7 +10,7 @@ from typing import Any, Protocol, Self, TypeVar
 
 from copycat.errors import CopycatError, DecodeError
 
-INITIAL_CAPACITY_BYTES = 4096  # what the manual promises for `allocate()`
+INITIAL_CAPACITY_BYTES = 4096  # the documented default of `allocate()`
 MAX_CAPACITY_BYTES = 2**31 - 1
 
 Read = TypeVar("Read", covariant=True)
@@ -18,15 +18,18 @@ Written = TypeVar("Written", contravariant=True)
 
 
 class BufferUnderflow(CopycatError, EOFError):  # noqa: N818 - the manual's name
-    """A read went past the limit: there are fewer bytes than asked for."""
+    """A read requested more bytes than remain before the buffer's limit."""
 
 
 class BufferOverflow(CopycatError, OverflowError):  # noqa: N818 - the manual's name
-    """A write went past the limit or the greatest capacity."""
+    """A write would exceed the buffer's limit or its maximum capacity."""
 
 
 class _Store:
-    """The bytes themselves, shared by a buffer and its slices. Growing replaces `data`, so a `memory()` goes stale."""
+    """The bytes that a buffer shares with its slices.
+
+    Growing the buffer replaces `data`, so a view returned earlier by `memory()` becomes stale.
+    """
 
     __slots__ = ("data",)
 
@@ -35,7 +38,7 @@ class _Store:
 
 
 class _Cursor:
-    """Position, limit and mark over a window of a store."""
+    """The base class of buffers, which tracks a position, a limit and a mark within a range of shared bytes."""
 
     __slots__ = ("_is_read_only", "_limit", "_mark", "_offset", "_position", "_store", "max_capacity")
 
@@ -50,12 +53,16 @@ class _Cursor:
 
     @property
     def capacity(self) -> int:
-        """Bytes held now; grows up to `max_capacity`."""
+        """The number of bytes currently allocated, which grows up to `max_capacity`."""
         return min(len(self._store.data) - self._offset, self.max_capacity)
 
     @property
     def position(self) -> int:
-        """The place of the next relative read or write: 0..limit. Raises: IndexError when set outside."""
+        """The offset of the next relative read or write, from 0 to the limit.
+
+        Raises:
+            IndexError: When set to a value outside that range.
+        """
         return self._position
 
     @position.setter
@@ -66,7 +73,10 @@ class _Cursor:
 
     @property
     def limit(self) -> int:
-        """The end of what may be read or written; -1 means unset: up to the capacity, which writing extends."""
+        """The offset at which reading and writing must stop, or -1 if no limit is set.
+
+        Without a limit, reads stop at the capacity, and writes extend the capacity.
+        """
         return -1 if self._limit is None else self._limit
 
     @limit.setter
@@ -78,11 +88,14 @@ class _Cursor:
 
     @property
     def remaining(self) -> int:
-        """Bytes from the position to the limit; to the greatest capacity when no limit is set."""
+        """The number of bytes from the position to the limit, or to the maximum capacity if no limit is set."""
         return self._end() - self._position
 
     def flip(self) -> Self:
-        """Turn from writing to reading: the limit becomes the position, the position 0, the mark is forgotten."""
+        """Switch from writing to reading.
+
+        This sets the limit to the current position, moves the position to 0, and discards the mark.
+        """
         self._limit, self._position, self._mark = self._position, 0, None
         return self
 
@@ -92,34 +105,45 @@ class _Cursor:
         return self
 
     def reset(self) -> Self:
-        """Go back to the mark. Raises: ValueError if there is none."""
+        """Move the position back to the mark.
+
+        Raises:
+            ValueError: If no mark is set.
+        """
         if self._mark is None:
             raise ValueError("reset() without mark()")
         self.position = self._mark
         return self
 
     def rewind(self) -> Self:
-        """Go back to position 0 and forget the mark; the limit stays."""
+        """Move the position to 0 and discard the mark, leaving the limit unchanged."""
         self._position = 0
         self._mark = None
         return self
 
     def clear(self) -> Self:
-        """Position 0, no limit, no mark; the bytes stay until overwritten."""
+        """Move the position to 0 and discard the limit and the mark, without erasing any bytes."""
         self._position = 0
         self._limit = None
         self._mark = None
         return self
 
     def skip(self, count: int) -> Self:
-        """Move `count` >= 0 bytes on. Raises: BufferUnderflow past the limit."""
+        """Advance the position by `count` bytes.
+
+        Raises:
+            BufferUnderflow: If `count` is negative or would move the position past the limit.
+        """
         if not 0 <= count <= self.remaining:
             raise BufferUnderflow(f"cannot skip {count} bytes, {self.remaining} remain")
         self._position += count
         return self
 
     def memory(self) -> memoryview:
-        """The bytes from the position to the limit or capacity, shared, not copied. Stale once the buffer grows."""
+        """Return a zero-copy view of the bytes from the position to the limit or the capacity.
+
+        The view becomes stale when the buffer grows.
+        """
         start = self._offset + self._position
         view = memoryview(self._store.data)[start : max(start, self._offset + self._readable_end())]
         return view.toreadonly() if self._is_read_only else view
@@ -134,7 +158,10 @@ class _Cursor:
         return self.capacity if self._limit is None else min(self._limit, self.capacity)
 
     def _place(self, size: int, offset: int | None, end: int, error: type[CopycatError]) -> int:
-        """Return where in the store `size` bytes lie; moves the position when `offset` is None."""
+        """Check the bounds of a `size`-byte access, and return its start index in the underlying bytes.
+
+        If `offset` is None, the access is relative and advances the position.
+        """
         start = self._position if offset is None else offset
         if start < 0 or size < 0 or start + size > end:
             message = f"{size} bytes at {start} are outside 0..{end}"
@@ -176,7 +203,12 @@ def _writes(form: str) -> Any:
 
 
 class BufferReader(_Cursor):
-    """The reading side. Raises: BufferUnderflow past the limit; IndexError for an absolute offset outside it."""
+    """The read methods of a buffer.
+
+    Raises:
+        BufferUnderflow: If a relative read goes past the limit.
+        IndexError: If a read at an absolute offset is outside the limit.
+    """
 
     __slots__ = ()
 
@@ -192,14 +224,18 @@ class BufferReader(_Cursor):
     read_double: _Reads[float] = _reads(">d")  # 8 bytes
 
     def read_bytes(self, count: int | None = None, offset: int | None = None) -> bytes:
-        """A copy of `count` bytes; None means all up to the limit."""
+        """Return a copy of the next `count` bytes, or of all bytes up to the limit if `count` is None."""
         if count is None:
             count = max(0, self._readable_end() - (self._position if offset is None else offset))
         start = self._place(count, offset, self._readable_end(), BufferUnderflow)
         return bytes(self._store.data[start : start + count])
 
     def read_string(self, offset: int | None = None) -> str:
-        """A u32 length and that many bytes of UTF-8. Raises: DecodeError if they are not UTF-8."""
+        """Read a string that is stored as a u32 length followed by that many bytes of UTF-8.
+
+        Raises:
+            DecodeError: If the bytes are not valid UTF-8.
+        """
         before = self._position
         try:
             size = self.read_unsigned_int(offset)
@@ -212,10 +248,13 @@ class BufferReader(_Cursor):
 
 
 class BufferWriter(_Cursor):
-    """The writing side; every write returns the buffer, for chaining.
+    """The write methods of a buffer. Each returns the buffer, so that calls can be chained.
 
-    Raises: BufferOverflow past the limit or the greatest capacity; ValueError for a number out of its range;
-    IndexError for an absolute offset outside the limit; TypeError if read-only.
+    Raises:
+        BufferOverflow: If a relative write goes past the limit or the maximum capacity.
+        ValueError: If a number is out of range for its type.
+        IndexError: If a write at an absolute offset is outside the limit.
+        TypeError: If the buffer is read-only.
     """
 
     __slots__ = ()
@@ -232,7 +271,7 @@ class BufferWriter(_Cursor):
     write_double: _Writes[float] = _writes(">d")  # 8 bytes
 
     def write_bytes(self, data: bytes | bytearray | memoryview, offset: int | None = None) -> Self:
-        """The bytes alone, without their length."""
+        """Write `data` without a length prefix."""
         if self._is_read_only:
             raise TypeError("the buffer is read-only")
         start = self._place(len(data), offset, self._end(), BufferOverflow)
@@ -245,12 +284,19 @@ class BufferWriter(_Cursor):
         return self
 
     def write_string(self, value: str, offset: int | None = None) -> Self:
-        """A u32 length and UTF-8. Raises: UnicodeEncodeError (a ValueError) for lone surrogates."""
+        """Write a string as a u32 length followed by its UTF-8 bytes.
+
+        Raises:
+            UnicodeEncodeError: If the string contains a lone surrogate. This is a subclass of ValueError.
+        """
         data = value.encode()
         return self.write_bytes(struct.pack(">I", len(data)) + data, offset)
 
     def compact(self) -> Self:
-        """Move what remains to the front and go on writing after it: no limit, no mark."""
+        """Move the unread bytes to the start of the buffer, and prepare to write after them.
+
+        This discards the limit and the mark.
+        """
         rest = bytes(self.memory())
         self.write_bytes(rest, 0)
         self._position = len(rest)
@@ -260,27 +306,36 @@ class BufferWriter(_Cursor):
 
 
 class Buffer(BufferReader, BufferWriter):
-    """A buffer to write, flip and read. Not thread-safe."""
+    """A byte buffer that is written, flipped with `flip()`, and then read. It is not thread-safe."""
 
     __slots__ = ()
 
     @classmethod
     def allocate(cls, initial_capacity: int = INITIAL_CAPACITY_BYTES, max_capacity: int = MAX_CAPACITY_BYTES) -> Self:
-        """An empty buffer that doubles as needed up to `max_capacity` bytes. Raises: ValueError if that is less."""
+        """Create an empty buffer that doubles in size as needed, up to `max_capacity` bytes.
+
+        Raises:
+            ValueError: If `initial_capacity` is negative or greater than `max_capacity`.
+        """
         if not 0 <= initial_capacity <= max_capacity:
             raise ValueError(f"initial capacity {initial_capacity} is outside 0..{max_capacity}")
         return cls(_Store(bytearray(initial_capacity)), 0, max_capacity, None, False)
 
     @classmethod
     def wrap(cls, data: bytes | bytearray | memoryview) -> Self:
-        """A buffer over `data`, not copied, of its size forever; read-only if `data` is."""
+        """Create a fixed-size buffer over `data` without copying. The buffer is read-only if `data` is."""
         view = memoryview(data).cast("B")
         return cls(_Store(view), 0, len(view), len(view), view.readonly)
 
     def slice(self, length: int | None = None, offset: int | None = None) -> "Buffer":
-        """A buffer sharing `length` bytes (None: all to the limit) from `offset` (None: the position); nothing moves.
+        """Return a buffer that shares a range of this buffer's bytes, without moving the position.
 
-        Raises: IndexError outside the limit.
+        Args:
+            length: The size of the slice in bytes. None extends the slice to the limit.
+            offset: The start of the slice. None means the current position.
+
+        Raises:
+            IndexError: If the range is outside the limit.
         """
         start = self._position if offset is None else offset
         end = self._end() if length is None else start + length
@@ -290,7 +345,7 @@ class Buffer(BufferReader, BufferWriter):
         return Buffer(self._store, self._offset + start, end - start, limit, self._is_read_only)
 
     def as_read_only(self) -> "Buffer":
-        """A buffer of the same bytes, position and limit that refuses to write, with TypeError."""
+        """Return a buffer with the same bytes, position and limit, whose write methods raise TypeError."""
         other = Buffer(self._store, self._offset, self.max_capacity, self._limit, True)
         other._position = self._position
         other._mark = self._mark

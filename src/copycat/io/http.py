@@ -1,6 +1,6 @@
-"""HTTP requests over ASGI: their bodies, answers and callers, for the console and etcd's calls.
+"""ASGI helpers that read HTTP requests, send responses and identify clients, for the console and the etcd gateway.
 
-They use no framework, so that any server and any other ASGI application can run them.
+They use no web framework, so that they run under any ASGI server and inside any other ASGI application.
 
 Source: ASGI specification 3.0, "HTTP & WebSocket ASGI Message Format".
 """
@@ -25,22 +25,28 @@ JSON = "application/json"
 BODY_BYTES_MAX = 1 << 20
 
 HEADER_BYTES_MAX = 64 << 10
-"""Of one request, with its request line. Browsers send the cookies of everything on localhost, so this is generous."""
+"""The maximum size of a request's headers, including the request line.
+
+The limit is generous because browsers send the cookies of every application on localhost.
+"""
 
 REQUEST_SECONDS = 30.0
 PROGRESS_BYTES = 16 << 10
-"""A client has REQUEST_SECONDS to complete a request, and the time starts again after each PROGRESS_BYTES of the body.
-A large value therefore arrives over a slow link, but a request that stalls or trickles does not hold its connection."""
+"""The number of body bytes after which the timeout for receiving a request restarts.
+
+A large value can therefore arrive over a slow link, but a request that stalls or trickles in cannot hold its connection
+open.
+"""
 
 UNREAD_SECONDS = 60.0
-"""How long a response waits for a client that reads none of it."""
+"""How long the server waits for a client that has stopped reading a response."""
 
 PASSED_ON = ("forwarded", "via", "x-real-ip")
-"""What proxies add, beside headers that begin with x-forwarded-."""
+"""The request headers that proxies add, in addition to those that start with `x-forwarded-`."""
 
 
 class HttpError(Exception):
-    """An answer in the place of what a caller asked for: raise it anywhere below, and answer it with `refuse`."""
+    """An error response to an HTTP request. Raise it anywhere in a handler, and send it with `send_error`."""
 
     def __init__(self, status: int, message: str) -> None:
         super().__init__(message)
@@ -52,13 +58,17 @@ class HttpError(Exception):
 
 
 def header(scope: Scope, name: str) -> str | None:
-    """The first header called `name`, in lower case; None without one."""
+    """Return the value of the first request header called `name` (in lower case), or None if there is none."""
     wanted = name.encode()
     return next((value.decode("latin-1") for each, value in scope["headers"] if each == wanted), None)
 
 
 async def read_body(receive: Receive, limit: int = BODY_BYTES_MAX) -> bytes:
-    """The whole body. Raises HttpError for more than `limit` bytes, and when the caller hangs up before its end."""
+    """Read and return the whole request body.
+
+    Raises:
+        HttpError: If the body is larger than `limit` bytes, or the client disconnects before sending all of it.
+    """
     parts = []
     size = 0
     while True:
@@ -75,9 +85,13 @@ async def read_body(receive: Receive, limit: int = BODY_BYTES_MAX) -> bytes:
 
 
 async def read_json(scope: Scope, receive: Receive, limit: int = BODY_BYTES_MAX) -> Any:
-    """The body as a value. Raises HttpError for what is not JSON, and for what is not sent as such.
+    """Read the request body and parse it as JSON.
 
-    A page from elsewhere cannot send application/json without asking first, and gets no answer to that here.
+    The content type must be `application/json`. This protects against cross-site requests: a page from another origin
+    can send that type only after a CORS preflight, which this server never approves.
+
+    Raises:
+        HttpError: If the content type is wrong or the body is not valid JSON.
     """
     kind = (header(scope, "content-type") or "nothing").partition(";")[0].strip().lower()
     if kind != JSON:
@@ -90,28 +104,24 @@ async def read_json(scope: Scope, receive: Receive, limit: int = BODY_BYTES_MAX)
         raise HttpError(400, f"the body is not JSON: {reason}") from None
 
 
-# -- answers -----------------------------------------------------------------------------------------------------------
+# -- responses ---------------------------------------------------------------------------------------------------------
 
 
 async def answer(send: Send, body: str | bytes, *, status: int = 200, kind: str = TEXT, headers: Headers = ()) -> None:
-    """Answer a request at once.
-
-    Args:
-        kind: the content type.
-    """
+    """Send a complete HTTP response with the given body."""
     content = body.encode() if isinstance(body, str) else body
     await send(begin(status, kind, [*headers, ("content-length", str(len(content)))]))
     await send({"type": "http.response.body", "body": content})
 
 
 async def answer_json(send: Send, value: Any, *, status: int = 200, headers: Headers = ()) -> None:
-    """Answer with a plain value."""
+    """Send a complete HTTP response whose body is `value` encoded as JSON."""
     body = json.dumps(value, ensure_ascii=False, separators=(",", ":"))
     await answer(send, body, status=status, kind=JSON, headers=headers)
 
 
 async def refuse(send: Send, error: HttpError) -> None:
-    """Answer with the reason why not, as a line of text."""
+    """Send an HTTP response with the error's status code, and its message as a line of plain text."""
     await answer(send, f"{error.message}\n", status=error.status)
 
 
@@ -124,9 +134,9 @@ async def stream(
     kind: str = TEXT,
     headers: Headers = (),
 ) -> None:
-    """Answer with `parts`, each as soon as it is there, until they end or the caller hangs up.
+    """Stream a response, sending each chunk of `parts` as it arrives, until they end or the client disconnects.
 
-    Read the body before, if there is one. Of parts that fail, the error is raised here.
+    Read the request body, if there is one, before calling this. An exception from `parts` propagates to the caller.
     """
     await send(begin(status, kind, headers))
 
@@ -147,7 +157,7 @@ async def stream(
 
 
 def begin(status: int, kind: str, headers: Headers = ()) -> Message:
-    """The message with which every answer begins."""
+    """Return the ASGI `http.response.start` message for a response."""
     pairs = [("content-type", kind), ("x-content-type-options", "nosniff"), *headers]
     return {
         "type": "http.response.start",
@@ -156,14 +166,15 @@ def begin(status: int, kind: str, headers: Headers = ()) -> Message:
     }
 
 
-# -- who calls ---------------------------------------------------------------------------------------------------------
+# -- clients -----------------------------------------------------------------------------------------------------------
 
 
 def is_local(scope: Scope) -> bool:
-    """Whether a program of this very host calls, and for itself.
+    """Return whether the request comes from a program on this host, rather than via a proxy or a foreign web page.
 
-    The address of the caller is not enough. A proxy on this host calls for others, and says so in a header. A browser
-    calls for any page whose name was made to lead here, and then that name is the `Host`.
+    Checking the client's address is not enough. A proxy on this host forwards requests for other hosts, and adds a
+    header that shows it. A browser sends requests for any page whose domain resolves to this host (DNS rebinding), and
+    then the `Host` header contains that domain.
     """
     names = [name.decode("latin-1") for name, _ in scope["headers"]]
     if any(name in PASSED_ON or name.startswith("x-forwarded-") for name in names):
@@ -172,21 +183,23 @@ def is_local(scope: Scope) -> bool:
 
 
 def is_of_own_page(scope: Scope) -> bool:
-    """Whether a page that this server gave out has sent the request. Programs that are no browsers say no `Origin`:
-    False for them, too."""
+    """Return whether the request's `Origin` header matches this server.
+
+    Clients other than browsers send no `Origin` header, so the result is False for them.
+    """
     origin = header(scope, "origin")
     host = header(scope, "host")
     return origin is not None and host is not None and origin.lower() == f"{scope['scheme']}://{host}".lower()
 
 
 def is_near(scope: Scope) -> bool:
-    """Whether the connection begins on this host, at an address or a Unix socket: no other host can listen in."""
+    """Return whether the client is connected over loopback or a Unix socket, so that no other host can eavesdrop."""
     client = scope.get("client")
     return client is None or is_loopback(client[0])
 
 
 def host_of(scope: Scope) -> str | None:
-    """The name by which the caller knows this server, without the port; None if it says none."""
+    """Return the host name in the request's `Host` header, without the port, or None if there is none."""
     host = header(scope, "host")
     try:
         return urlsplit(f"//{host or ''}").hostname

@@ -1,12 +1,12 @@
-"""Canonical keys: the bytes of map keys and set members, equal exactly when the keys are.
+"""The canonical encoding of map keys and set members: two keys are equal exactly when their bytes are equal.
 
-A key is one tag byte and a body, at most 4 KiB, one encoding per value:
+An encoded key is one tag byte followed by a body, and is at most 4 KiB long. Each key has exactly one encoding:
 
     s UTF-8 | b bytes | i shortest two's complement, big-endian | t | f | u 16 bytes
     e u16 id, member name (an Enum registered with an id) | ( u16 length and key, for each member of a tuple
 
-Types are kept apart: `True`, `1` and `"1"` are three keys. Floats, lists and dicts are not keys: floats because
-equality is not identity among them, the others because they change.
+Types are distinguished: `True`, `1` and `"1"` are three different keys. Floats cannot be keys, because equal floats
+need not have the same bytes. Lists and dicts cannot be keys, because they are mutable.
 
 Source: protocol §7.1.
 """
@@ -31,10 +31,12 @@ _KEY_TYPES: Final = "str, bytes, int, bool, UUID, an Enum registered with an id,
 
 
 def encode_key(key: Any, registry: TypeRegistry) -> bytes:
-    """The canonical bytes of a key.
+    """Return the canonical encoding of a key.
 
-    Raises: SerializationError for other types (floats, lists, dicts and None among them), lone surrogates and
-    tuples deeper than 16; TooLargeError over 4 KiB.
+    Raises:
+        SerializationError: If the key has an unsupported type (such as float, list, dict or None), contains a lone
+            surrogate, or nests tuples more than 16 deep.
+        TooLargeError: If the encoding is larger than 4 KiB.
     """
     data = _encode(key, KEY_DEPTH_MAX, registry)
     if len(data) > KEY_SIZE_BYTES_MAX:
@@ -43,9 +45,10 @@ def encode_key(key: Any, registry: TypeRegistry) -> bytes:
 
 
 def decode_key(data: bytes, registry: TypeRegistry) -> Any:
-    """The key `encode_key` made `data` from.
+    """Decode a key that was encoded by `encode_key`.
 
-    Raises: DecodeError for any other bytes, also those that say a key in another way than `encode_key` does.
+    Raises:
+        DecodeError: If `data` is not the canonical encoding of a key.
     """
     data = bytes(data)
     if len(data) > KEY_SIZE_BYTES_MAX:
@@ -54,17 +57,18 @@ def decode_key(data: bytes, registry: TypeRegistry) -> Any:
 
 
 def rank(data: bytes) -> bytes:
-    """Bytes that sort as people sort the keys whose canonical bytes these are: numbers by size, tuples by member.
+    """Convert an encoded key to bytes that sort in natural order: numbers by value, and tuples element by element.
 
-    One type comes after the other, Enums by name. It is `data` itself where that sorts so. Never raises: servers keep
-    what they are sent.
+    Keys are grouped by type, and Enum members sort by name. If `data` already sorts correctly, it is returned
+    unchanged. This never raises, because servers store any bytes that clients send as a key.
     """
     return _rank(data, KEY_DEPTH_MAX)
 
 
 def _rank(data: bytes, depth: int) -> bytes:
     tag = data[:1]
-    if tag == b"i":  # longer ones are further from zero; of one length, two's complement is in order
+    # A longer integer is further from zero. Integers of the same length and sign sort in two's complement order.
+    if tag == b"i":
         size = len(data) if data[1:2] < b"\x80" else -len(data)
         return tag + _SIZE.pack(_SIZE_OF_ZERO + size) + data[1:]
     if tag == b"t":
@@ -76,19 +80,19 @@ def _rank(data: bytes, depth: int) -> bytes:
     while position < len(data):
         start = position + _LENGTH.size
         position = start + int.from_bytes(data[position:start], "big")
-        # What ends with the least byte comes before all that goes on.
+        # Terminate each element with a zero byte, so that it sorts before any longer element that it is a prefix of.
         ranks += _rank(data[start:position], depth - 1).replace(b"\0", b"\0\xff"), b"\0"
     return b"".join(ranks)
 
 
 def is_of(key: Any, kind: Any) -> bool:
-    """Whether a key is of the type, as strictly as keys differ: True is no int."""
+    """Return whether `key` matches a type annotation. The match is strict: for example, True does not match `int`."""
     if kind is Any or key.__class__ is kind:
         return True
     named = getattr(kind, "__supertype__", None) or getattr(kind, "__value__", None)  # a NewType, a type alias
     if named is not None:
         return is_of(key, named)
-    if isinstance(kind, TypeVar):  # within generic code of the user's
+    if isinstance(kind, TypeVar):  # used in the user's generic code
         return is_of(key, kind.__bound__ or Any)
     origin = get_origin(kind)
     arguments = get_args(kind)
@@ -117,7 +121,8 @@ def _encode(key: Any, depth: int, registry: TypeRegistry) -> bytes:
             raise SerializationError(f"key {key!r} has a lone surrogate, which UTF-8 cannot express") from error
     if kind is int:
         bits: int = key.bit_length()
-        if bits > KEY_SIZE_BYTES_MAX * 8:  # before a huge number is copied
+        # Check the size first, to avoid copying a huge number.
+        if bits > KEY_SIZE_BYTES_MAX * 8:
             raise _too_large(bits // 8 + 1)
         return b"i" + bytes(key.to_bytes((bits + 8) // 8, "big", signed=True))
     if kind is bytes:

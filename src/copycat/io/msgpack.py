@@ -1,17 +1,17 @@
-"""MessagePack: extensions, headers written by hand, and how deep bytes are nested.
+"""Low-level MessagePack helpers: Copycat's extension types, header encoding, and a check of nesting depth.
 
-What MessagePack cannot tell apart is an extension:
+Types that MessagePack cannot distinguish are encoded as extensions:
 
-    1 tuple, 2 set, 3 frozenset   an array; a set's is sorted by the members' encodings
+    1 tuple, 2 set, 3 frozenset   an array; a set is sorted by the encodings of its members
     4 Decimal                     its text
     5 int beyond 64 bits          two's complement, big-endian
     6 UUID                        16 bytes
-    7 datetime, 8 date, 9 time    ISO 8601; a zone is kept as its offset, `fold` is not kept
+    7 datetime, 8 date, 9 time    ISO 8601; a time zone is stored as its offset, and `fold` is lost
     10 timedelta                  days, seconds, microseconds, 4 bytes each
-    11 a registered type          an array: id or name, then its body: a map of fields, an Enum member's name, or
-                                  the bytes its own serializer wrote
+    11 a registered type          an array of the id or name, and the body: a map of fields, an Enum member's name,
+                                  or the bytes that the type's own serializer wrote
 
-Heads and lengths are those of the MessagePack specification.
+Header bytes and lengths follow the MessagePack specification.
 
 Source: protocol §7.1.
 """
@@ -32,19 +32,20 @@ import msgspec
 
 TUPLE, SET, FROZENSET, DECIMAL, BIG_INT, UUID_BYTES, DATETIME, DATE, TIME, TIMEDELTA, REGISTERED = range(1, 12)
 UNREADABLE: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
-"""What decoding strange bytes may raise: text that is not UTF-8 and deep nesting have errors of their own."""
+"""The exceptions that decoding malformed MessagePack can raise, including those for invalid UTF-8 and deep nesting."""
 
 READABLE_DEPTH_MAX: Final = 256
-"""How deep containers may be nested for every Python to read them, whatever it is in the midst of.
+"""The maximum nesting depth that every supported Python version can decode, regardless of its current stack depth.
 
-Where one gives up depends on its version: 3.11 at 330 levels of values and 990 of plain MessagePack, less the calls
-under way; 3.13 at 497 and some 10,000. Members and clients may run different ones, so a number decides.
+The actual limit depends on the version. Python 3.11 fails at 330 levels of values and 990 levels of plain MessagePack,
+minus the current stack depth. Python 3.13 fails at 497 and about 10,000 levels. Members and clients may run different
+versions, so they all use this fixed limit.
 """
 
 INT_MIN = -(2**63)
 INT_MAX = 2**64 - 1
 
-SIMPLE: Final = frozenset({str, bytes, int, bool, float})  # one MessagePack item each, told apart by it
+SIMPLE: Final = frozenset({str, bytes, int, bool, float})  # each has its own MessagePack type
 FLAT: Final = frozenset({*SIMPLE, type(None)})
 
 _log = logging.getLogger(__name__)
@@ -58,7 +59,7 @@ def _with_offset(moment: datetime | time) -> bytes:
 
 @cache
 def tell_of_zone(kind: str) -> None:
-    """Warn of each class of zones once: only the offset comes back."""
+    """Warn, once per `tzinfo` class, that only the UTC offset of a datetime is stored and its time zone is lost."""
     _log.warning(
         "a datetime with a %s is stored, and comes back with the offset that it has now: to calculate with it, store "
         "the name of the zone as well",
@@ -67,9 +68,9 @@ def tell_of_zone(kind: str) -> None:
 
 
 def unfrozen(kind: Any) -> Any:
-    """Return `datetime` or `date` for the subclass that freezegun puts in its place, and any other class as it is.
+    """Return the real `datetime` or `date` class for freezegun's fake subclass, and any other class unchanged.
 
-    While the time is frozen, freezegun replaces these two classes in every module, also in this one.
+    While time is frozen, freezegun replaces these two classes in every module, including this module.
     """
     return kind.__base__ if kind.__module__ == "freezegun.api" else kind
 
@@ -104,7 +105,7 @@ _MAP_HEADS: Final = (0x80, 0xDE, 0xDF)
 _ARRAY_EXTENSIONS: Final = tuple(bytes((code,)) for code in (TUPLE, SET, FROZENSET, REGISTERED))
 CONTAINER_HEADS: Final = frozenset({*range(0x80, 0xA0), *range(0xC7, 0xCA), *range(0xD4, 0xD9), *range(0xDC, 0xE0)})
 _OTHER_HEADS: Final = bytes(sorted(set(range(256)) - CONTAINER_HEADS))
-# Of each head byte: the size of the whole item, 0 where the bytes that follow say it.
+# The total size of an item, indexed by its first byte. It is 0 for containers and items with a length field.
 _ITEM_BYTES: Final = (
     *(1 for _ in range(0x80)),  # small ints
     *(0 for _ in range(0x80, 0xA0)),  # small maps and arrays
@@ -113,14 +114,17 @@ _ITEM_BYTES: Final = (
     *(0 for _ in range(0xD4, 0xE0)),  # extensions, strings, arrays, maps
     *(1 for _ in range(0xE0, 0x100)),  # small negative ints
 )
-# How many bytes of length follow a head. The extensions of 1, 2, 4, 8 and 16 bytes have none.
+# The size of the length field, by first byte. Extensions of 1, 2, 4, 8 and 16 bytes have no length field.
 _LENGTH_BYTES: Final = {
     0xC4: 1, 0xC5: 2, 0xC6: 4, 0xC7: 1, 0xC8: 2, 0xC9: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4, 0xDC: 2, 0xDD: 4, 0xDE: 2, 0xDF: 4,
 }  # fmt: skip
 
 
 def is_flat(members: Iterable[Any]) -> bool:
-    """Whether each is one MessagePack item as it stands, NaN aside. Runs in C: most lists and dicts stop here."""
+    """Return whether all `members` are scalars, other than NaN, that MessagePack can encode without conversion.
+
+    The loops run in C, which makes this a fast path for most lists and dicts.
+    """
     kinds = set(map(type, members))
     return kinds <= FLAT and (float not in kinds or all(map(eq, members, members)))
 
@@ -136,7 +140,7 @@ def map_header(count: int) -> bytes:
 
 
 def bytes_header(size: int) -> bytes:
-    """Encode the header of `size` bytes."""
+    """Encode the header of a byte string of `size` bytes."""
     if size < 2**8:
         return bytes((0xC4, size))
     if size < 2**16:
@@ -153,7 +157,7 @@ def _header(heads: tuple[int, int, int], count: int) -> bytes:
 
 
 def extension_of(data: bytes) -> tuple[int, int, int]:
-    """Return where the bytes of an extension begin, how many there are, and its code; (0, 0, 0) for anything else."""
+    """Return the payload offset, payload size and type code of a MessagePack extension, or (0, 0, 0) for other data."""
     head = data[0] if len(data) > 2 else 0
     if head == 0xC7:
         return 3, data[1], data[2]
@@ -166,21 +170,21 @@ def extension_of(data: bytes) -> tuple[int, int, int]:
 
 
 def is_deeper(data: bytes, depth: int) -> bool:
-    """Whether containers in a value's bytes are nested deeper than `depth`; decodes nothing."""
-    # No more than `depth` containers cannot be nested deeper: only other values are walked through.
+    """Return whether the MessagePack `data` nests containers more than `depth` levels deep, without decoding it."""
+    # Data with at most `depth` container header bytes cannot be nested too deeply, so it needs no scan.
     return len(data) > depth and len(data.translate(None, _OTHER_HEADS)) > depth and _walk(data, depth)
 
 
 def _walk(data: bytes, depth: int) -> bool:
-    """`is_deeper` without recursion, one step for each item.
+    """Scan MessagePack `data` item by item, without recursion, and return whether its nesting exceeds `depth`.
 
-    Extensions that hold an array are looked into, the others skipped. Malformed bytes are left to the decoder: it
-    reads in the same order, so it stops where this loses its way, before anything after that matters.
+    The scan descends into extensions that contain an array, and skips other extensions. It does not report malformed
+    data. The decoder reads in the same order, so it fails at the malformed byte and never reaches the rest.
     """
     position = 0
     end = len(data)
-    outer: list[int] = []  # how many items are still to come in each container around the current one
-    left = 1  # and in the current one
+    outer: list[int] = []  # the number of items left in each enclosing container
+    left = 1  # the number of items left in the current container
     while position < end:
         head = data[position]
         size = _ITEM_BYTES[head]
@@ -203,7 +207,7 @@ def _walk(data: bytes, depth: int) -> bool:
                 position = body + count
                 left -= 1
             elif data[body : body + 1] in _ARRAY_EXTENSIONS:
-                position = body + 1  # what it holds is one item, which takes its place
+                position = body + 1  # the payload is one array, which counts as the item
             else:
                 position = body + 1 + count
                 left -= 1
@@ -217,9 +221,9 @@ def _walk(data: bytes, depth: int) -> bool:
 
 
 def is_of_signal_handler(error: BaseException) -> bool:
-    """Whether a signal handler has raised this, as for a time limit, and not the code that it has interrupted.
+    """Return whether `error` was raised by a signal handler, such as a timeout, rather than by the interrupted code.
 
-    The code of users' types may raise anything on bad bytes, so the class of an error does not tell.
+    The exception's class cannot show this, because user-defined types may raise any exception on invalid bytes.
     """
     handlers = [getattr(each, "func", each) for each in map(signal.getsignal, signal.valid_signals()) if callable(each)]
     codes = {getattr(getattr(each, "__call__", None), "__code__", None) for each in handlers}  # noqa: B004  # objects

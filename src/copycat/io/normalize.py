@@ -16,7 +16,7 @@ from copycat.io.keys import KEY_SIZE_BYTES_MAX
 from copycat.util.clock import CENTURY_SECONDS
 
 KEY_BYTES_MAX: Final = KEY_SIZE_BYTES_MAX - 1
-"""The longest text key in UTF-8. One byte of an encoded key holds its type."""
+"""The maximum length of a text key in UTF-8 bytes. One byte of an encoded key is used for its type tag."""
 
 # These three define the stored form of a key. If they change, stored keys are no longer found.
 _DIGEST_MARK: Final = "~sha256~"
@@ -30,14 +30,14 @@ _SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
 
 
 def key_text(key: object) -> str:
-    """Return a key or name as a plain `str`, spelled as redis-py spells it.
+    """Convert a key or name to a plain `str`, in the same way as redis-py.
 
-    A subclass of `str`, such as Django's `SafeString` or a member of `TextChoices`, is its characters. A number, even a
-    member of an `IntEnum`, is its `repr`. Bytes are read as UTF-8, with invalid bytes as lone surrogates. A member of
-    any other enum is spelled as its value.
+    A subclass of `str`, such as Django's `SafeString` or a member of `TextChoices`, becomes its characters. A number,
+    even a member of an `IntEnum`, becomes its `repr`. Bytes are decoded as UTF-8, with invalid bytes as lone
+    surrogates. A member of any other enum is converted by its value.
 
     Raises:
-        SerializationError: The key has another type, such as None or `bool`.
+        SerializationError: If the key has another type, such as None or `bool`.
     """
     if isinstance(key, str):
         return str.__str__(key)  # str(key) would be "State.PAID" for some enums, and a SafeString for a SafeString
@@ -55,17 +55,16 @@ def key_text(key: object) -> str:
 def stored_key(key: object, limit_bytes: int = KEY_BYTES_MAX) -> str:
     """Return the text under which a key or name is stored.
 
-    Valid text that fits is stored as it is, so a stored key maps to itself. Text that is too long, or has lone
-    surrogates, is stored as the beginning that fits, followed by the SHA-256 digest of the whole. Call this on the
+    Valid text that fits is stored unchanged, so a stored key maps to itself. Text that is too long, or has lone
+    surrogates, is stored as a prefix that fits, followed by the SHA-256 digest of the whole text. Call this on the
     complete key, after you have added prefixes and suffixes.
 
-    Args: key: Anything that `key_text` accepts.
+    Args:
+        key: Any value that `key_text` accepts.
+        limit_bytes: The maximum size of the result in UTF-8, at least 72. The default is the limit for map keys.
 
     Raises:
-        SerializationError: `key_text` does not accept the key.
-
-    Args:
-        limit_bytes: The size that the result may have in UTF-8, at least 72. The default is that of a key of a map.
+        SerializationError: If `key_text` does not accept the key.
     """
     text = key if type(key) is str else key_text(key)
     try:
@@ -79,7 +78,7 @@ def stored_key(key: object, limit_bytes: int = KEY_BYTES_MAX) -> str:
 
 
 class OriginalKey(NamedTuple):
-    """The key that the application passed, as far as its stored form tells."""
+    """The key that the application passed, as far as it can be recovered from its stored form."""
 
     text: str
     """The key, or its beginning if it was shortened."""
@@ -122,15 +121,14 @@ def plain_value(value: Any, keep: Callable[[type], bool] | None = None) -> Any:
     dict, and a `bytearray` or `memoryview` becomes `bytes`. A member of an enum becomes its value. Any other object is
     not copied, and the serializer accepts or refuses it.
 
-    Args: value: The value, which is not changed.
+    Args:
+        value: The value, which is not modified.
+        keep: A predicate that returns True for a class whose instances, including those of subclasses, should be left
+            unchanged with their contents. Use it for the types that an application has registered. Note that
+            `serializer.is_registered` is also True for `OrderedDict` and `bytearray`, which every serializer registers.
 
     Raises:
-        SerializationError: The value is nested too deeply, or contains itself.
-
-    Args:
-        keep: Tells whether to leave the instances of a class and its subclasses as they are, with their contents. Use
-            it for the types that an application has registered. `serializer.is_registered` alone also keeps
-            `OrderedDict` and `bytearray`, which every serializer knows.
+        SerializationError: If the value is nested too deeply, or contains itself.
     """
     try:
         return _plain(value, keep)

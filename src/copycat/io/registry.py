@@ -1,7 +1,7 @@
-"""The registry of types that a serializer knows, by id, and how users register their own.
+"""The registry of a serializer's user-defined types, and the protocols that such types implement.
 
-A registered type decodes to itself, even if the reader does not ask for it. Its bytes carry its id, so all processes
-that share data must register the same types with the same ids.
+A registered type is decoded as its own class, even if the reader specifies no type. Its encoding contains its id, so
+all processes that share data must register the same types with the same ids.
 """
 
 import dataclasses
@@ -23,7 +23,10 @@ RESERVED_IDS: Final = range(128, 1024)
 
 @runtime_checkable
 class CopycatSerializable(Protocol):
-    """A type that writes and reads itself. It is made without arguments before `read_object` fills it."""
+    """A type that serializes and deserializes itself.
+
+    To decode an object, the serializer calls the constructor without arguments, and then calls `read_object`.
+    """
 
     def write_object(self, buffer: BufferWriter, serializer: "Serializer") -> None:
         """Write every field to `buffer`."""
@@ -33,32 +36,32 @@ class CopycatSerializable(Protocol):
 
 
 class TypeSerializer(Protocol):
-    """Writes and reads objects of a type that cannot do it itself. Keeps no state between calls."""
+    """Serializes and deserializes objects of a type that cannot do so itself. It must be stateless."""
 
     def write(self, obj: Any, writer: BufferWriter, serializer: "Serializer") -> None:
         """Write `obj` to `writer`."""
 
     def read(self, type: Any, reader: BufferReader, serializer: "Serializer") -> Any:
-        """Make an object of the registered `type` from exactly the bytes that `write` wrote."""
+        """Create an object of the registered `type`, consuming exactly the bytes that `write` wrote."""
 
 
 class Resolver(Protocol):
-    """Registers a group of types."""
+    """An object that registers a group of types with a serializer."""
 
     def resolve(self, serializer: "Serializer") -> None:
         """Register the types with `serializer`. Doing so twice is harmless."""
 
 
 class Registration(msgspec.Struct, frozen=True):
-    """One registered class."""
+    """A class that is registered with a serializer, with its id and its optional custom serializer."""
 
-    kind: Any  # the class
+    kind: Any
     wire_id: int | str  # the id, or "module:qualified name" when it was registered without one
     serializer: TypeSerializer | None
 
 
 class TypeRegistry:
-    """Registered classes, found by class or by id."""
+    """The classes that are registered with a serializer, indexed by class and by id."""
 
     def __init__(self) -> None:
         self._by_type: dict[Any, Registration] = {}
@@ -66,10 +69,11 @@ class TypeRegistry:
         self._inherited: dict[Any, Registration | None] = {}
 
     def add(self, kind: Any, serializer: TypeSerializer | None, wire_id: int | None) -> None:
-        """Register a class; None as the id means its module and name.
+        """Register a class. If `wire_id` is None, the class is identified by its module and qualified name.
 
-        Raises: RegistrationError if the class or the id is taken, the id is out of range, or nothing can write the
-        class.
+        Raises:
+            RegistrationError: If the class or the id is already registered, the id is out of range, or the class cannot
+                be serialized.
         """
         if not isinstance(kind, type):
             raise RegistrationError(f"{kind!r} is not a class")
@@ -88,11 +92,11 @@ class TypeRegistry:
         self._inherited.clear()
 
     def exact(self, kind: Any) -> Registration | None:
-        """The registration of exactly this class."""
+        """Return the registration of this exact class, ignoring its base classes, or None."""
         return self._by_type.get(kind)
 
     def writer_of(self, kind: Any) -> Registration | None:
-        """The registration of the class, or of its first ancestor that came with a serializer."""
+        """Return the registration of a class, or else of its nearest base class with a custom serializer."""
         found = self._by_type.get(kind)
         if found is not None or kind in self._inherited:
             return found or self._inherited[kind]
@@ -105,33 +109,37 @@ class TypeRegistry:
         return found
 
     def by_id(self, wire_id: int | str) -> Registration | None:
-        """The registration whose bytes carry `wire_id`."""
+        """Return the registration with the id `wire_id`, or None."""
         return self._by_id.get(wire_id)
 
     def replace(self, other: "TypeRegistry") -> None:
-        """Know what `other` knows, and nothing else; later additions are independent."""
+        """Replace all registrations with a copy of the registrations in `other`."""
         self._by_type = dict(other._by_type)
         self._by_id = dict(other._by_id)
         self._inherited.clear()
 
 
 def is_record(kind: Any) -> bool:
-    """Whether its instances are fields with names: a Struct or a dataclass."""
+    """Return whether a class is a msgspec Struct or a dataclass."""
     return issubclass(kind, msgspec.Struct) or dataclasses.is_dataclass(kind)
 
 
 def is_serializable(kind: Any) -> bool:
-    """Whether a class writes and reads itself, as a CopycatSerializable does."""
+    """Return whether a class implements the `CopycatSerializable` protocol."""
     return hasattr(kind, "write_object") and hasattr(kind, "read_object")
 
 
 def type_name(kind: Any) -> str:
-    """A type as messages say it."""
+    """Return the name of a type for use in error messages."""
     return getattr(kind, "__qualname__", None) or str(kind)
 
 
 def member_name(member: Any) -> str:
-    """The canonical name of an Enum member. Raises: SerializationError for a combination of flags."""
+    """Return the canonical name of an Enum member.
+
+    Raises:
+        SerializationError: If the member is a combination of flags.
+    """
     name = member._name_
     if name is None or name not in member.__class__.__members__:
         raise SerializationError(f"{member!r} is a combination, not a member; store its value")
@@ -139,9 +147,13 @@ def member_name(member: Any) -> str:
 
 
 def member_named(kind: Any, name: Any) -> Any:
-    """The member `member_name` named. Raises: DecodeError for other names, aliases among them."""
+    """Return the Enum member with the given canonical name.
+
+    Raises:
+        DecodeError: If the name is unknown or is an alias.
+    """
     member = kind.__members__.get(name) if issubclass(kind, enum.Enum) else None
-    if member is None or member._name_ != name:  # an alias is another way to say it
+    if member is None or member._name_ != name:  # an alias would be a second encoding
         raise DecodeError(f"{type_name(kind)} has no member {name!r}")
     return member
 
@@ -155,5 +167,6 @@ def _check_writable(kind: Any) -> None:
         )
     try:
         msgspec.msgpack.Decoder(kind)
-    except Exception as error:  # found now, not when data written for years must be read
+    # Fail at registration, rather than when data that was written years ago must be read.
+    except Exception as error:
         raise RegistrationError(f"the fields of {type_name(kind)} cannot be decoded: {error}") from error

@@ -1,4 +1,4 @@
-"""Groups of types to register with a serializer: Copycat's own, and those that installed packages offer."""
+"""Resolvers that register groups of types with a serializer: built-in types, and types from installed packages."""
 
 import array
 import ipaddress
@@ -19,7 +19,7 @@ ENTRY_POINT_GROUP = "copycat.serializable"
 
 
 class _By:
-    """Writes a value as the built-in value `lower` makes of it; `raise_` makes it again."""
+    """A `TypeSerializer` that converts objects to and from built-in values with a pair of functions."""
 
     def __init__(self, lower: Callable[[Any], Any], raise_: Callable[[Any], Any]) -> None:
         self._lower = lower
@@ -33,7 +33,7 @@ class _By:
 
 
 class PrimitiveTypeResolver:
-    """Primitives beyond the built-in encodings: bytearray, complex, array. Ids 128..."""
+    """Registers `bytearray`, `complex` and `array.array`, with ids starting at 128."""
 
     types: "tuple[tuple[Any, int, TypeSerializer], ...]" = (
         (bytearray, 128, _By(bytes, bytearray)),
@@ -42,14 +42,14 @@ class PrimitiveTypeResolver:
     )
 
     def resolve(self, serializer: "Serializer") -> None:
-        """Register those not registered yet."""
+        """Register each of this resolver's types that is not registered yet."""
         for kind, wire_id, by in self.types:
             if not serializer.is_registered(kind):
                 serializer.register_built_in(kind, by, wire_id)
 
 
 class StdlibTypeResolver(PrimitiveTypeResolver):
-    """Types of the standard library: Fraction, OrderedDict, deque, range, PurePosixPath, IP addresses. Ids 176..."""
+    """Registers Fraction, OrderedDict, deque, range, PurePosixPath and IP addresses, with ids starting at 176."""
 
     types = (
         (Fraction, 176, _By(lambda value: [value.numerator, value.denominator], lambda parts: Fraction(*parts))),
@@ -66,14 +66,20 @@ JdkTypeResolver = StdlibTypeResolver  # the manual's name
 
 
 class ServiceLoaderTypeResolver:
-    """Types that installed packages advertise as entry points of group `copycat.serializable`.
+    """Registers the types that installed packages advertise in the entry point group `copycat.serializable`.
 
-    An entry point is a class, registered by its name, or a resolver (class or object), which is asked to resolve.
+    An entry point is either a class, which is registered under its name, or a resolver (a class or an instance), whose
+    `resolve` method is called.
     """
 
     def resolve(self, serializer: "Serializer") -> None:
-        """Register all of them, in the order of their names. Raises: RegistrationError if one cannot be loaded."""
-        import importlib.metadata  # a tenth of what `import copycat` takes, and most programs do without
+        """Load the entry points in order of name, and register their types with `serializer`.
+
+        Raises:
+            RegistrationError: If an entry point cannot be loaded.
+        """
+        # Imported lazily: it would add a tenth to the time of `import copycat`, and most programs do not need it.
+        import importlib.metadata
 
         for entry in sorted(importlib.metadata.entry_points(group=ENTRY_POINT_GROUP), key=lambda each: each.name):
             try:

@@ -1,9 +1,10 @@
-"""Users' keys and values as bytes, and back.
+"""Encodes users' keys and values as bytes, and decodes them.
 
-The servers of the shipped resources never decode what users store: they compare and keep bytes. So two keys must be
-equal exactly when their bytes are. Plain MessagePack does not do that, because it writes a list, a tuple and a set
-alike. Hence there are two encodings, both of version ENCODING_VERSION: keys have one of their own (`keys`), and values
-are MessagePack (`values`) with extensions (`msgpack`). Nothing is ever pickled, and decoding imports nothing.
+The built-in resources never decode user data on the server: they only compare and store bytes. Two keys must therefore
+be equal exactly when their bytes are equal. Plain MessagePack does not guarantee that, because it encodes lists, tuples
+and sets in the same way. So there are two encodings, both versioned by ENCODING_VERSION. Keys have their own format
+(module `keys`). Values are MessagePack (module `values`) with extension types (module `msgpack`). Nothing is ever
+pickled, and decoding never imports a module.
 
 Source: protocol §7.1; Serializer of Copycat (Aug 2015), with MessagePack for its own formats.
 """
@@ -63,37 +64,40 @@ __all__ = [
 ENCODING_VERSION: Final = 1
 VALUE_SIZE_BYTES_MAX: Final = 1024 * 1024
 VALUE_DEPTH_MAX: Final = 64
-HEAD_BYTES_MAX: Final = 5  # before the bytes of text or bytes
+HEAD_BYTES_MAX: Final = 5  # the longest MessagePack header of a string or byte string
 
 _SAME: Final = (
     str, int, bytes, float, bool, dict, list, tuple, set, frozenset, datetime, date, time, timedelta, Decimal, UUID,
 )  # fmt: skip
-"""An object of just this class is decoded as one, whatever it holds."""
+"""Classes whose instances always decode to the same class, whatever they contain. This does not apply to subclasses."""
 
 STEP_COUNT: Final = 64
 STEP_COUNT_MAX: Final = 4096
 STEP_BYTES: Final = 256 << 10
-"""Of an attribute that is encoded in steps: with how many members it begins, and how many and large they become.
-States that are compared depend on these."""
+"""The target size of a chunk when a large state machine attribute is encoded incrementally.
+
+The first chunk has CHUNK_ITEMS_INITIAL items, and later chunks have at most CHUNK_ITEMS_MAX. All three values affect
+the encoding by which members compare their states.
+"""
 
 COPY_COUNT_MAX: Final = 1024
-"""The same of a step for a snapshot."""
+"""The maximum number of items per chunk when a large attribute is copied for a snapshot or decoded from a snapshot."""
 
-MADE_MAX: Final = 1000  # for programs that make types all the time
+MADE_MAX: Final = 1000  # bounds the cache in programs that create types dynamically
 
 T = TypeVar("T")
 W = TypeVar("W", bound=BufferWriter)
 
 
 def once_for_each_type(make: Callable[["Serializer", Any], T]) -> Callable[["Serializer", Any], T]:
-    """Makes a method answer with what it made for that type before: many handles then share it."""
+    """Decorate a `Serializer` method to cache its result for each type argument, so that handles share the result."""
 
     @wraps(make)
     def find(serializer: "Serializer", type: Any) -> T:
         made = serializer._made
         try:
             found: T | None = made.get((make, type))
-        except TypeError:  # it cannot be looked up, as with a list in an Annotated
+        except TypeError:  # unhashable, such as an Annotated type that contains a list
             return make(serializer, type)
         if found is None:
             if len(made) >= MADE_MAX:
@@ -105,13 +109,16 @@ def once_for_each_type(make: Callable[["Serializer", Any], T]) -> Callable[["Ser
 
 
 class Serializer:
-    """Encodes keys and values; knows the types registered with it.
+    """Encodes and decodes keys and values, including objects of the types that are registered with it.
 
-    Any thread may encode and decode; registration is for one thread, before that, or for a `clone()`.
+    Any thread may encode and decode. Register types from a single thread before the serializer is used, or register
+    them on a `clone()`. All processes of a cluster that share data must register the same types with the same ids.
 
-    `max_size` in bytes and `max_depth` in nested containers bound values; beyond 256 handles write none, whatever
-    `max_depth` says, because not every Python could read it. All processes of a cluster that share data must register
-    the same types with the same ids. `resolvers` run after the built-in ones.
+    Args:
+        *resolvers: Objects that register additional types. They run after the built-in resolvers.
+        max_size: The maximum size of an encoded value, in bytes.
+        max_depth: The maximum nesting depth of containers in a value. Regardless of this limit, handles never write a
+            value deeper than 256 levels, because some Python versions could not read it.
     """
 
     def __init__(
@@ -124,41 +131,49 @@ class Serializer:
         self._typed = ValueEncoding(self, self._registry, names_enums=True)
         self._comparable = ValueEncoding(self, self._registry, with_defaults=False, names_enums=True)
         self._lasting = EncodingWithoutDefaults(self, self._registry)
-        self._made: dict[Any, Any] = {}  # by `once_for_each_type`
+        self._made: dict[Any, Any] = {}  # used by `cached_per_type`
         self.resolve(PrimitiveTypeResolver(), StdlibTypeResolver(), *resolvers)
 
     # --- registration -------------------------------------------------------------------------------------------------
 
     def register(self, type: Any, serializer: TypeSerializer | None = None, id: int | None = None) -> "Serializer":
-        """Make `type` decode to itself without a type argument; returns the serializer, for chaining.
+        """Register `type`, so that its objects are decoded as that class even without a type argument.
 
-        `type` is an Enum, a dataclass, a Struct or a CopycatSerializable, or comes with a `serializer`, which then
-        also writes its subclasses. `id` (0..65535, of which 128..1023 are reserved) is what the bytes carry; None means
-        the class's module and name, which is longer and breaks when the class moves. Keys need an id.
+        Args:
+            type: An Enum, a dataclass, a Struct or a CopycatSerializable, or any class if `serializer` is given.
+            serializer: A custom serializer for the class and its subclasses.
+            id: The number that identifies the class in encoded data, from 0 to 65535. The ids 128 to 1023 are reserved.
+                With None, the class's module and name are stored instead, which takes more space and breaks when the
+                class is moved. An Enum needs an id to be used as a key.
 
-        Raises: RegistrationError if the type or the id is taken, the id is reserved, or nothing can write the type.
+        Returns:
+            This serializer, for chaining.
+
+        Raises:
+            RegistrationError: If the type or the id is already registered, the id is reserved, or the type cannot be
+                serialized.
         """
         if id is not None and id in RESERVED_IDS:
             raise RegistrationError(f"id {id} of {type_name(type)} is reserved: 128..1023 belong to Copycat")
         return self.register_built_in(type, serializer, id)
 
     def register_built_in(self, type: Any, serializer: TypeSerializer | None, id: int | None) -> "Serializer":
-        """`register` for Copycat's own types, whose ids are the reserved ones."""
+        """Like `register`, but allow reserved ids. This is for Copycat's built-in types."""
         self._registry.add(type, serializer, id)
         return self
 
     def is_registered(self, type: Any) -> bool:
-        """Whether exactly this class is registered."""
+        """Return whether this exact class is registered, ignoring its base classes."""
         return self._registry.exact(type) is not None
 
     def resolve(self, *resolvers: Resolver) -> "Serializer":
-        """Let each resolver register its types, in order; returns the serializer."""
+        """Let each resolver register its types, in order, and return this serializer."""
         for resolver in resolvers:
             resolver.resolve(self)
         return self
 
     def clone(self) -> "Serializer":
-        """An independent serializer that knows the same types, for another event loop."""
+        """Return an independent serializer with the same limits and registered types, for another event loop."""
         other = Serializer(max_size=self.max_size, max_depth=self.max_depth)
         other._registry.replace(self._registry)
         return other
@@ -166,21 +181,30 @@ class Serializer:
     # --- keys ---------------------------------------------------------------------------------------------------------
 
     def encode_key(self, key: Any) -> bytes:
-        """The canonical bytes of a map key or set member: equal exactly when the keys are, and of one type.
+        """Return the canonical encoding of a map key or set member.
 
-        Raises: SerializationError for other types (floats, lists, dicts and None among them), lone surrogates and
-        tuples deeper than 16; TooLargeError over 4 KiB.
+        Two keys have the same encoding exactly when they are equal and have the same type.
+
+        Raises:
+            SerializationError: If the key has an unsupported type (such as float, list, dict or None), contains a lone
+                surrogate, or nests tuples more than 16 deep.
+            TooLargeError: If the encoding is larger than 4 KiB.
         """
-        if key.__class__ is str and key.isascii() and len(key) < keys.KEY_SIZE_BYTES_MAX:  # most are
+        if key.__class__ is str and key.isascii() and len(key) < keys.KEY_SIZE_BYTES_MAX:  # the common case
             text: str = key
             return b"s" + text.encode()
         return keys.encode_key(key, self._registry)
 
     def decode_key(self, data: bytes, type: Any = Any) -> Any:
-        """The key `encode_key` made `data` from. `type` is what it must be (`str`, `tuple[str, int]`, `int | str` …).
+        """Decode a key that was encoded by `encode_key`.
 
-        Raises: DecodeError for any other bytes, also those that say a key in another way than `encode_key` does; and
-        for a key of another type, as strictly as keys differ: True is no int.
+        Args:
+            data: The encoded key.
+            type: The expected type, such as `str`, `tuple[str, int]` or `int | str`. The check is strict: for example,
+                True does not match `int`.
+
+        Raises:
+            DecodeError: If `data` is not the canonical encoding of a key, or the key does not match `type`.
         """
         key = keys.decode_key(data, self._registry)
         if type is not Any and not keys.is_of(key, type):
@@ -188,12 +212,13 @@ class Serializer:
         return key
 
     def key_encoder(self, type: Any, where: str = "") -> Callable[[Any], bytes]:
-        """`encode_key`, for keys that are to be read as `type`.
+        """Return a function like `encode_key` that also checks that each key matches `type`.
 
-        What it returns also raises SerializationError for a key that `decode_key(data, type)` would refuse.
+        The function raises SerializationError for a key that `decode_key(data, type)` would refuse.
 
         Args:
-            where: begins the message of that, such as "DistributedMap 'users'".
+            type: The type that the keys will be decoded as.
+            where: A prefix for that error's message, such as "DistributedMap 'users'".
         """
         return self._key_encoder(type, where) if where else self._shared_key_encoder(type)
 
@@ -209,7 +234,7 @@ class Serializer:
         size_max = keys.KEY_SIZE_BYTES_MAX
 
         def encode_checked(key: Any) -> bytes:
-            if key.__class__ is str is type and key.isascii() and len(key) < size_max:  # most are
+            if key.__class__ is str is type and key.isascii() and len(key) < size_max:  # the common case
                 text: str = key
                 return b"s" + text.encode()
             data = encode(key, registry)
@@ -222,12 +247,14 @@ class Serializer:
     # --- values -------------------------------------------------------------------------------------------------------
 
     def encode_value(self, value: object) -> bytes:
-        """The canonical bytes of a value.
+        """Return the canonical encoding of a value.
 
-        Raises: SerializationError for None (it means absent), for types it does not know, for what is nested deeper
-        than `max_depth` or contains itself; TooLargeError over `max_size` bytes.
+        Raises:
+            SerializationError: If the value is None (which means "absent"), has an unsupported type, is nested deeper
+                than `max_depth`, or contains itself.
+            TooLargeError: If the encoding is larger than `max_size` bytes.
         """
-        if value.__class__ is bytes or (value.__class__ is str and value.isascii()):  # many are
+        if value.__class__ is bytes or (value.__class__ is str and value.isascii()):  # a common case
             data = encode_plain(value)
         elif value is None:
             raise SerializationError("None cannot be a value: it means absent; remove the value instead")
@@ -248,25 +275,29 @@ class Serializer:
         )
 
     def _encode_result(self, value: object) -> bytes:
-        """`encode_value` for what a state machine returns, which may refer to one large object many times."""
+        """Encode a state machine's result like `encode_value`, but check its size before building the encoding.
+
+        A result may refer to the same large object many times, so its encoding can be far larger than the result
+        itself.
+        """
         if value.__class__ not in SIMPLE and may_exceed(value, self.max_size):
             self._check_size(self._values, value)
         return self.encode_value(value)
 
     def _check_size(self, encoding: ValueEncoding, value: object) -> None:
-        """Raise the error of a value that is too large, without building its encoding."""
+        """Raise an error if the encoding of `value` would exceed `max_size`, without building that encoding."""
         counted = ValueSize(encoding)
         try:
             counted.measure(value)
         except SerializationError:
             if counted.size > self.max_size:
                 raise
-            return  # the encoding itself finds the error early
+            return  # the encoder will raise the same error before it reaches the limit
         if counted.size > self.max_size:
             raise self._too_large(counted.size)
 
     def encode_row(self, row: tuple[Any, ...]) -> bytes:
-        """`encode_value` of a tuple of None, bools, ints, texts and bytes: quicker, because nothing is looked at."""
+        """Encode a tuple of None, bools, ints, strings and bytes like `encode_value`, but without type checks."""
         try:
             body = encode_plain(row)
         except (OverflowError, UnicodeEncodeError):
@@ -274,7 +305,12 @@ class Serializer:
         return self._within_limit(encode_plain(msgspec.msgpack.Ext(TUPLE, body)))
 
     def row_decoder(self, type: Any, otherwise: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
-        """Reads what `encode_row` wrote as `type`, a tuple of such types; `otherwise` reads what does not fit."""
+        """Return a fast decoder for the tuples that `encode_row` encodes.
+
+        Args:
+            type: The tuple type to decode.
+            otherwise: The fallback decoder, for data that does not match `type`.
+        """
         read = msgspec.msgpack.Decoder(type).decode
 
         def decode(data: bytes) -> Any:
@@ -283,15 +319,20 @@ class Serializer:
                 try:
                     return read(data[start:])
                 except UNREADABLE:
-                    pass  # a default is missing, say, or a number has more than 64 bits
+                    pass  # for example, an optional element is missing or an int has more than 64 bits
             return otherwise(data)
 
         return decode
 
     def encode_by_type(self, value: object, type: Any) -> bytes | None:
-        """Encode what `encode_value` refuses for Enums that are not registered: `type` names them, for who reads it.
+        """Encode a value that contains unregistered Enums, which the reader restores by decoding it as `type`.
 
-        None where it does not. Raises as `encode_value` for anything else.
+        Returns:
+            The encoding, or None if decoding it as `type` would not restore the value.
+
+        Raises:
+            SerializationError: If `encode_value` would refuse the value for another reason.
+            TooLargeError: If the encoding is larger than `max_size` bytes.
         """
         if may_exceed(value, self.max_size):
             self._check_size(self._typed, value)
@@ -305,10 +346,10 @@ class Serializer:
 
     @once_for_each_type
     def value_encoder(self, type: Any) -> Callable[[Any], bytes]:
-        """`encode_value`, for values that are to be read as `type`, by any process.
+        """Return a function like `encode_value` that also checks that any process can decode each value as `type`.
 
-        What it returns also raises SerializationError for a value that `decode_value(data, type)` would refuse. To know
-        it decodes, unless the value is of a built-in type that `type` names.
+        The function raises SerializationError for a value that `decode_value(data, type)` would refuse. It checks this
+        by decoding the value, unless the value's class is a built-in type that appears in `type`.
         """
         return self._value_encoder(type, "")
 
@@ -322,7 +363,7 @@ class Serializer:
         def encode_checked(value: Any) -> bytes:
             kind = value.__class__
             is_plain = kind is bytes or (kind is str and value.isascii())
-            if is_plain and kind in same and len(value) + HEAD_BYTES_MAX <= self.max_size:  # many are
+            if is_plain and kind in same and len(value) + HEAD_BYTES_MAX <= self.max_size:  # a common case
                 return encode_plain(value)
             try:
                 data = encode(value)
@@ -341,10 +382,13 @@ class Serializer:
         return encode_checked
 
     def stored_encoder(self, type: Any, where: str = "") -> Callable[[Any], bytes]:
-        """`value_encoder`, for what programs store. It warns once of each class whose objects come back as less.
+        """Return a `value_encoder` for application data, which also warns about lossy encodings.
+
+        The function logs one warning for each class whose objects would be decoded as a base class or a dict.
 
         Args:
-            where: as of `key_encoder`.
+            type: The type that the values will be decoded as.
+            where: A prefix for error messages, as in `key_encoder`.
         """
         storing = self._storing(type)
         return storing._value_encoder(type, where) if where else storing.value_encoder(type)
@@ -357,16 +401,24 @@ class Serializer:
         return own
 
     def _revised(self, type: Any, stored: bytes | None, value: T) -> T:
-        """Return what to give to a `stored_encoder` for a value that a program has made of `stored`.
+        """Prepare a modified value to be written back, preserving any stored fields that this program's classes lack.
 
-        That is the value itself, unless `stored` has fields that the classes of this program lack. They are kept.
+        Args:
+            type: The type that `stored` was decoded as.
+            stored: The encoded value that the program read, or None if there was none.
+            value: The new value that the program derived from it.
+
+        Returns:
+            The object to pass to a `stored_encoder`: either `value` itself, or its encoding with the unknown fields
+            added.
         """
         if stored is None or value.__class__ in FLAT:
             return value
         try:
             read = self.decode_value(stored, type)
             data = self.stored_encoder(type)(value)
-        except SerializationError:  # it was of another type; or the encoder of the handle will say what is wrong
+        # Either the stored value has another type, or the new value is invalid, which the handle's encoder will report.
+        except SerializationError:
             return value
         kept = self._typed.keep_unknown(value, data, read, stored)
         return value if kept == data else cast("T", ReadyBytes(kept))
@@ -386,12 +438,16 @@ class Serializer:
     @overload
     def decode_value(self, data: bytes | bytearray | memoryview, type: Any) -> Any: ...
     def decode_value(self, data: bytes | bytearray | memoryview, type: Any = Any) -> Any:
-        """The value `data` encodes, as `type`; Any means as the built-in or registered type it was.
+        """Decode a value as `type`.
 
-        `type` may be whatever msgspec understands (`list[User]`, `User | None`, a Literal …). Conversions never lose
-        anything: an int is taken for a float, a list for a set or tuple, a map for a dataclass.
+        Args:
+            data: The encoded value.
+            type: Any type that msgspec supports, such as `list[User]`, `User | None` or a Literal. With `Any`, the
+                value keeps the built-in or registered type that it was encoded from. Only lossless conversions are
+                made: an int to a float, a list to a set or tuple, and a map to a dataclass.
 
-        Raises: DecodeError if the bytes are no value or do not fit the type.
+        Raises:
+            DecodeError: If `data` is not a valid encoding, or the value does not match `type`.
         """
         value = self._values.decode(data)
         if value is None:
@@ -400,8 +456,10 @@ class Serializer:
 
     @once_for_each_type
     def value_decoder(self, type: Any) -> Callable[[bytes], Any]:
-        """`decode_value`, for values that are to be read as `type`: quicker where that is text, bytes or a number, or
-        several of these."""
+        """Return a function that decodes values as `type`.
+
+        The function is faster than `decode_value` if `type` is `str`, `bytes`, a numeric type, or a union of these.
+        """
         decode = self.decode_value
         if not _flat_kinds(type):
             return partial(decode, type=type)
@@ -411,22 +469,25 @@ class Serializer:
             try:
                 return read(data)
             except (*UNREADABLE, TypeError):
-                return decode(data, type)  # a number beyond 64 bits, or it says what is wrong
+                return decode(data, type)  # handles ints over 64 bits, or raises a descriptive error
 
         return decode_simple
 
     def encode_plain(self, value: object) -> bytes:
-        """`value` as plain MessagePack, which tells lists from nothing else and knows no registered types.
+        """Encode `value` as plain MessagePack, without extensions for tuples, sets or registered types.
 
-        Raises: SerializationError for what is nested deeper than 256, which not every Python could read; what msgspec
-        raises for types that it does not know.
+        Exceptions that msgspec raises for unsupported types propagate unchanged.
+
+        Raises:
+            SerializationError: If the value is nested more than 256 levels deep, which some Python versions cannot
+                read.
         """
         return cast(bytes, self._encode_plain_within(value, sys.maxsize, True))
 
     def _encode_plain_within(self, value: object, size_max: int, is_depth_limited: bool) -> bytes | int:
-        """`encode_plain`, but return only the size of a value that has more than `size_max` bytes.
+        """Like `encode_plain`, but return the size instead of the encoding if it exceeds `size_max` bytes.
 
-        Unless `is_depth_limited`, any nesting is accepted until Python raises RecursionError.
+        If `is_depth_limited` is False, any nesting is accepted until Python raises RecursionError.
         """
         try:
             data = encode_within(value, size_max)
@@ -442,18 +503,19 @@ class Serializer:
         raise SerializationError(f"it is nested deeper than {READABLE_DEPTH_MAX} levels, or contains itself")
 
     def encode_state(self, value: object) -> bytes:
-        """Encode as `encode_value` does, a value of any size, and None too: for what state machines keep in
-        snapshots."""
+        """Encode a state machine's data for a snapshot: like `encode_value`, but allow None and values of any size."""
         return self._values.encode(value)
 
     def encode_attribute(self, value: object, *, to_compare: bool = False) -> Generator[None, None, bytes]:
-        """Encode as `encode_state` does, what is read with a type that names Enums, which then need not be registered.
+        """Encode a state machine attribute incrementally, yielding between chunks, and return its bytes.
 
-        Of a large dict or list each step encodes some members, for a few milliseconds; `value` must not change
-        before the end.
+        The encoding is that of `encode_state`, except that Enums need not be registered, because the attribute is
+        decoded with its type annotation. For a large dict or list, each step encodes a chunk of items and takes a few
+        milliseconds. `value` must not change until the generator finishes.
 
         Args:
-            to_compare: as `encode_comparable`.
+            value: The value of the attribute.
+            to_compare: Whether to omit fields that have their default value, as `encode_comparable` does.
         """
         if not to_compare:
             whole = list[bytes]()
@@ -474,11 +536,11 @@ class Serializer:
         return b"".join(pieces)
 
     def copy_attribute(self, value: object) -> Generator[None, None, Iterator[bytes]]:
-        """Copy an attribute as `encode_attribute` encodes it, in pieces, of which most are encoded when they are asked
-        for.
+        """Capture a state machine attribute incrementally, and return an iterator over the chunks of its encoding.
 
-        Copied are values and records that are only ever replaced, or whose fields are. The others are encoded at once,
-        because `value` may change after the end.
+        The chunks add up to the result of `encode_attribute`. `value` may change after this generator finishes.
+        Immutable values, and records whose fields are immutable, are therefore copied now and encoded when the iterator
+        reaches them. All other items are encoded immediately.
         """
         if not _is_in_steps(value):
             return iter([self._typed.encode(value)])
@@ -487,7 +549,8 @@ class Serializer:
         left = _members(value)
         count = STEP_COUNT
         while some := value.__class__(islice(left, count)):
-            copied = None if len(pieces) == 1 else self._typed.copied(some)  # the first ones tell how large they are
+            # The first chunk is always encoded immediately, to estimate the size of the items.
+            copied = None if len(pieces) == 1 else self._typed.copied(some)
             if copied is None:
                 data = self._typed.encode(some)[len(header(len(some))) :]
                 count = max(1, min(COPY_COUNT_MAX, count * STEP_BYTES // len(data)))
@@ -501,17 +564,21 @@ class Serializer:
         return self._typed.encode_copied(copied)[skipped:]
 
     def encode_comparable(self, value: object) -> bytes:
-        """Encode as `encode_state` does, without the fields of dataclasses and Structs that have their default.
+        """Encode a value like `encode_state`, but omit dataclass and Struct fields that have their default value.
 
-        Releases of which one has a field more encode alike what both hold. Nothing decodes it.
+        Two releases then produce the same bytes for the same state, even if one release has added a field. The result
+        is only compared, never decoded.
         """
         return self._comparable.encode(value)
 
     def encode_lasting(self, value: object, type: Any) -> bytes:
-        """Encode a value that is to be read as `type`, without the fields that have their default: what members keep as
-        bytes is then the same while the class of some has a field more.
+        """Encode a value that will be decoded as `type`, omitting fields that have their default value.
 
-        Raises: as `encode_value`, and SerializationError for a value that `decode_value(data, type)` would refuse.
+        All members then store the same bytes, even if some of them run a version of the class with an additional field.
+
+        Raises:
+            SerializationError: If the value cannot be encoded, or `decode_value(data, type)` would refuse it.
+            TooLargeError: If the encoding is larger than `max_size` bytes.
         """
         if may_exceed(value, self.max_size):
             self._check_size(self._lasting, value)
@@ -523,9 +590,12 @@ class Serializer:
         return data
 
     def decode_state(self, data: bytes, type: Any = Any) -> Any:
-        """Decode what `encode_state` encoded, as `decode_value` does it. Raises: DecodeError.
+        """Decode the output of `encode_state` as `type`, with the same conversions as `decode_value`.
 
-        Of a large dict or list some members are read after the others, so that other threads run in between.
+        A large dict or list is decoded in chunks, so that other threads can run in between.
+
+        Raises:
+            DecodeError: If `data` is not a valid encoding, or the value does not match `type`.
         """
         if len(data) > STEP_BYTES and get_origin(type) in (dict, list):
             return self._values.decode_in_steps(data, type, COPY_COUNT_MAX)
@@ -537,9 +607,14 @@ class Serializer:
     @overload
     def write_object(self, obj: object, buffer: W) -> W: ...
     def write_object(self, obj: object, buffer: BufferWriter | None = None) -> BufferWriter:
-        """Write `obj`, which may be None, to `buffer` and return that; None allocates one and flips it for reading.
+        """Write `obj`, which may be None, to `buffer`, and return the buffer.
 
-        Raises: as `encode_value`; BufferOverflow if the buffer is full.
+        If `buffer` is None, a new buffer is allocated, and is returned flipped for reading.
+
+        Raises:
+            SerializationError: If `encode_value` cannot encode the object.
+            TooLargeError: If the encoding is larger than `max_size` bytes.
+            BufferOverflow: If the buffer is full.
         """
         target: BufferWriter = Buffer.allocate() if buffer is None else buffer
         data = b"\xc0" if obj is None else self.encode_value(obj)
@@ -547,9 +622,10 @@ class Serializer:
         return target.flip() if buffer is None else target
 
     def read_object(self, source: BufferReader | bytes, type: Any = Any) -> Any:
-        """Read what `write_object` wrote, and leave the buffer after it; `type` as in `decode_value`.
+        """Read an object that `write_object` wrote, decode it as `type`, and advance the buffer past it.
 
-        Raises: DecodeError if the bytes are not an object of the type; the position then stays.
+        Raises:
+            DecodeError: If the bytes are not an object of that type. The buffer's position is then unchanged.
         """
         reader = source if isinstance(source, BufferReader) else Buffer.wrap(source)
         before = reader.position
@@ -565,9 +641,9 @@ class Serializer:
             raise
 
     def copy(self, obj: T) -> T:
-        """An equal object that shares nothing with `obj`, made by encoding and decoding.
+        """Return a deep copy of `obj`, made by encoding and decoding it.
 
-        A dataclass or Struct *within* a container comes back as a dict unless it is registered.
+        A dataclass or Struct *inside* a container becomes a dict, unless its class is registered.
         """
         if obj is None:
             return obj
@@ -585,7 +661,10 @@ def _members(value: dict[Any, Any] | list[Any]) -> Iterator[Any]:
 
 
 def _flat_kinds(type: Any) -> tuple[Any, ...]:
-    """Return the classes that a type names, if these are text, bytes or numbers that msgspec tells apart."""
+    """Return the classes in `type` if it is a scalar type or a union of scalar types, and otherwise an empty tuple.
+
+    A union of `str` and `bytes` also gives an empty tuple, because msgspec cannot decode it.
+    """
     kinds = get_args(type) if get_origin(type) in (Union, UnionType) else (type,)
     is_flat = all(any(kind is each for each in FLAT) for kind in kinds)
     return kinds if is_flat and not {str, bytes} <= {*kinds} and type is not NoneType else ()
@@ -593,7 +672,7 @@ def _flat_kinds(type: Any) -> tuple[Any, ...]:
 
 def _unreadable(why: str, type: Any, where: str) -> SerializationError:
     todo = f"write {type_name(type)}, or give the handle another type"
-    if "unions may not contain more than one dataclass" in why:  # says msgspec
+    if "unions may not contain more than one dataclass" in why:  # msgspec's error message
         why = f"{type_name(type)} has a union of dataclasses, and a stored value does not say which of them it is"
         todo = "make them msgspec Structs with tag=True"
     return SerializationError(f"{where}{': ' if where else ''}{why}, so it could not be read again: {todo}")

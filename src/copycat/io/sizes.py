@@ -21,7 +21,7 @@ FIRST_BUFFER_BYTES: Final = 1 << 10
 BUFFER_GROWTH: Final = 4
 
 REMEMBERED_BYTES_MIN: Final = 256
-"""The size of a larger object is calculated once, however often the value refers to it."""
+"""The encoded size above which an object's size is cached, so that repeated references to it are measured only once."""
 
 _encode_into: Final = msgspec.msgpack.Encoder().encode_into
 
@@ -30,13 +30,13 @@ _NOTHING: Final = msgspec.Raw(b"")
 
 
 def encode_within(value: Any, size_max: int) -> bytes | None:
-    """Encode a value as plain MessagePack, and give up soon after `size_max` bytes.
+    """Encode a value as plain MessagePack, and stop soon after the output exceeds `size_max` bytes.
 
     Returns:
-        The encoding, or None if it has more than `size_max` bytes.
+        The encoding, or None if it is larger than `size_max` bytes.
 
     Raises:
-        Exception: What msgspec raises for a part that it reaches and cannot encode.
+        Exception: Any exception that msgspec raises for an unsupported object before it reaches the limit.
     """
     capacity = FIRST_BUFFER_BYTES
     while True:
@@ -57,26 +57,26 @@ def encode_within(value: Any, size_max: int) -> bytes | None:
                 return None
             data = encode_plain(value)
             return data if len(data) <= size_max else None
-        # msgspec asks for more room when a buffer is exactly full.
+        # Allow extra bytes, because msgspec tries to grow a buffer that is exactly full.
         capacity = min(capacity * BUFFER_GROWTH, size_max + FIRST_BUFFER_BYTES)
 
 
 class PlainSize:
-    """The size of a value as plain MessagePack. Raises what msgspec raises for a part that it cannot encode.
+    """Calculates the size of a value as plain MessagePack, without building the encoding.
 
-    Args: value: The value to measure.
-
-    Attributes: size: The length of the encoding.
+    Exceptions that msgspec raises for unsupported objects propagate from the constructor.
 
     Args:
-        depth_max: The nesting that `is_too_deep` refers to.
+        value: The value to measure.
+        depth_max: The nesting limit for `is_too_deep`.
 
     Attributes:
-        is_too_deep: What `is_deeper` returns for the encoding.
+        size: The length of the encoding in bytes.
+        is_too_deep: Whether the encoding nests containers more than `depth_max` levels deep.
     """
 
     def __init__(self, value: Any, depth_max: int) -> None:
-        # An entry holds its object, so that no other object gets the same id.
+        # Each entry keeps its object alive, so that no other object can get the same id.
         self._known: dict[tuple[int, int], tuple[int, Any]] = {}
         self.is_too_deep = False
         self.size = self._measure(value, depth_max)
@@ -107,7 +107,11 @@ class PlainSize:
         return len(data)
 
     def _measure_struct(self, value: msgspec.Struct, depth: int) -> int:
-        """Encode a copy without its large fields, so that msgspec applies the options of the class."""
+        """Return the encoded size of a Struct.
+
+        This encodes a copy without the large fields, so that msgspec applies the class's encoding options, and then
+        adds the sizes of those fields.
+        """
         shell = copy(value)
         defaults = set(map(id, value.__struct_defaults__))  # which msgspec may omit
         omitted = 0
@@ -138,30 +142,31 @@ def _open(value: Any) -> tuple[bytes, Iterable[Any]] | None:
 
 
 def may_exceed(value: Any, size_max: int) -> bool:
-    """Estimate quickly whether a `ValueEncoding` makes more than `size_max` bytes of a value.
+    """Estimate quickly whether a `ValueEncoding` of `value` would be larger than `size_max` bytes.
 
     If this returns False, the encoding may still be larger, but only by the headers of its extensions.
     """
     buffer = bytearray(FIRST_BUFFER_BYTES)
-    _view = memoryview(buffer)  # as in `encode_within`, whose first attempt this is, without the copy
+    # Prevent resizing, as in `encode_within`. This is that function's first attempt, without copying the result.
+    _view = memoryview(buffer)
     try:
         try:
             _encode_into(value, buffer)
         except BufferError:
             return encode_within(value, size_max) is None
         return len(buffer) > size_max
-    except Exception:  # the encoding knows more types than msgspec, and has errors of its own
+    except Exception:  # a ValueEncoding supports more types than msgspec, and raises its own errors
         return True
 
 
 class ValueSize:
-    """Calculates the size of a value in a `ValueEncoding`.
+    """Calculates the size of a value in a `ValueEncoding`, without building the encoded bytes.
 
-    A copy of the encoding walks the value. Each part is counted and replaced by zero bytes, so the containers that the
-    encoding builds stay small.
+    A copy of the encoding traverses the value. Each part is counted and then replaced with an empty placeholder, so the
+    containers that the encoding builds stay small.
 
     Attributes:
-        size: The bytes counted so far; after `measure`, the length of the encoding.
+        size: The number of bytes counted so far. After `measure`, it is the length of the encoding.
     """
 
     def __init__(self, encoding: ValueEncoding) -> None:
@@ -170,20 +175,25 @@ class ValueSize:
         self._encoding = encoding
 
     def measure(self, value: Any) -> None:
-        """Count the bytes of a value. Raises as `ValueEncoding.encode`."""
+        """Add the encoded size of `value` to `size`.
+
+        Raises:
+            SerializationError: If `ValueEncoding.encode` would refuse the value.
+        """
         self._encoding = copy(self._encoding)
         self._encoding._plain = self._count  # type: ignore[method-assign]  # only in this copy
         try:
             self._encoding.encode(value)
         finally:
-            del self._encoding._plain  # which would keep the value alive until the next collection
+            # Break the reference cycle, which would keep the value alive until the next garbage collection.
+            del self._encoding._plain
 
     def _count(self, value: Any, depth: int, trusting: bool) -> msgspec.Raw:
         if (known := self._known.get((id(value), depth))) is not None:
             self.size += known[0]
             return _NOTHING
         before = self.size
-        # Without `trusting`, the encoding passes every member of a container to this method.
+        # With `use_fast_path` set to False, the encoding passes every item of a container to this method.
         plain = ValueEncoding._plain(self._encoding, value, depth, False)
         if plain.__class__ is msgspec.msgpack.Ext:
             self.size += len(memoryview(plain.data))

@@ -1,7 +1,8 @@
-"""Values as MessagePack, and back.
+"""Encodes values as MessagePack, and decodes them.
 
-A dataclass or a Struct that is not registered becomes a plain map, and needs a type to be decoded as itself. Dicts keep
-their order, so two orders are two values. There is one NaN, and there are two zeros, 0.0 and -0.0.
+An unregistered dataclass or Struct is encoded as a plain map, so the reader must supply its type to get the class back.
+Dicts keep their order, so the same items in a different order are a different value. All NaNs have the same encoding,
+but 0.0 and -0.0 have different encodings.
 
 Source: protocol §7.1.
 """
@@ -79,47 +80,52 @@ _VALUE_TYPES: Final = (
 )
 
 MANY: Final = 16
-"""So many members of a container are looked at together."""
+"""The minimum number of items for which a container is inspected in bulk rather than item by item."""
 
 EXACT: Final = FLAT - {float}
-"""Flat, whatever they are; some floats are no numbers."""
+"""The scalar types that never need conversion before encoding. `float` is excluded because NaN must be normalized."""
 
 encode_plain: Final = msgspec.msgpack.Encoder().encode
 
 
 class _Shape(msgspec.Struct, frozen=True, dict=True):
-    """The form in which a dataclass or Struct becomes a map: attribute and encoded name of each field, and a Struct's
-    tag.
+    """Describes how a dataclass or Struct is encoded.
 
     Attributes:
-        defaults: of the fields that have one.
+        fields: The attribute name and the encoded name of each field.
+        tag: The name and value of a tagged Struct's tag field, or an empty tuple.
+        is_array: Whether the record is encoded as an array instead of a map.
+        defaults: The default values, by attribute name, of the fields that have a default.
+        is_native: Whether msgspec's own encoding of the record is identical to Copycat's.
     """
 
     fields: tuple[tuple[str, str], ...]
     tag: tuple[tuple[str, str | int], ...]
     is_array: bool
     defaults: dict[str, Any]
-    is_native: bool  # msgspec writes the same
+    is_native: bool
 
     @cached_property
     def getters(self) -> list[Callable[[Any], Any]]:
-        """The functions that take each field of an object."""
+        """An attribute getter for each field, in field order."""
         return [attrgetter(attribute) for attribute, _ in self.fields]
 
 
 class _Nesting(threading.local):
-    """The number of serializers of registered types that call one another, in this thread: they may come back to us."""
+    """The per-thread recursion depth of custom serializers, which may call the encoding again for nested objects."""
 
     level = 0
 
 
 class ValueEncoding:
-    """The values of one serializer, whose limit on depth holds and to whom users' own code is referred.
+    """Encodes and decodes values for a `Serializer`.
 
     Args:
-        with_defaults: whether to write fields that have their default.
-        names_enums: whether a member of an Enum that is not registered is its value: for what is read with a type that
-            names the Enum.
+        serializer: The serializer whose `max_depth` applies, and which is passed to custom serializers.
+        registry: The registered types.
+        with_defaults: Whether to write fields that have their default value.
+        enums_by_value: Whether to encode a member of an unregistered Enum as its value. The reader must then decode the
+            data with a type that includes the Enum.
     """
 
     def __init__(
@@ -142,19 +148,20 @@ class ValueEncoding:
     # --- writing ------------------------------------------------------------------------------------------------------
 
     def encode(self, value: Any) -> bytes:
-        """The canonical bytes of a value, None included.
+        """Return the canonical encoding of a value, which may be None.
 
-        Raises: SerializationError for unknown types, and for what is nested too deeply or contains itself.
+        Raises:
+            SerializationError: If the value has an unsupported type, is nested too deeply, or contains itself.
         """
-        if value.__class__ in SIMPLE and value == value:  # a NaN is not
+        if value.__class__ in SIMPLE and value == value:  # excludes NaN
             try:
                 return encode_plain(value)
             except (OverflowError, UnicodeEncodeError):
-                pass  # it is walked, which knows what to do
+                pass  # the general path below handles these cases
         try:
             try:
                 return encode_plain(self._plain(value, self._serializer.max_depth, True))
-            except OverflowError:  # somewhere in a flat list is an int beyond 64 bits: look at every member
+            except OverflowError:  # a container has an int over 64 bits, so inspect every item
                 return encode_plain(self._plain(value, self._serializer.max_depth, False))
         except UnicodeEncodeError as error:
             raise SerializationError(f"a text in the value has a lone surrogate: {error}") from error
@@ -162,9 +169,13 @@ class ValueEncoding:
             raise SerializationError("the value is nested too deeply, or contains itself") from error
 
     def _plain(self, value: Any, depth: int, trusting: bool) -> Any:
-        """Return what MessagePack can encode in the place of `value`, which stays untouched.
+        """Convert `value` to an object that msgspec can encode directly, without modifying `value`.
 
-        `depth` containers may still be opened. When `trusting`, ints are taken to fit 64 bits; the encoder objects.
+        Args:
+            value: The value to convert.
+            depth: The number of further levels of nesting that are allowed.
+            use_fast_path: Whether to assume that the ints in a container fit in 64 bits. If an int does not, msgspec
+                raises OverflowError later.
         """
         kind = value.__class__
         if kind in FLAT:
@@ -197,9 +208,10 @@ class ValueEncoding:
         return [self._plain(each, depth - 1, trusting) for each in value] if together is None else together
 
     def _together(self, members: Collection[Any], depth: int, trusting: bool) -> Any:
-        """The members of a container, where they need not be looked at one by one; else None.
+        """Convert the items of a large container in bulk, or return None if they must be converted individually.
 
-        Callers look at each themselves: a call more for each level would let Python give up earlier.
+        The caller does the individual conversion, because an extra stack frame per level of nesting would reach
+        Python's recursion limit sooner.
         """
         if len(members) < MANY or depth <= 0:
             return None
@@ -208,9 +220,10 @@ class ValueEncoding:
         return members if trusting and self._are_native(members, depth) else None
 
     def _are_native(self, members: Collection[Any], depth: int) -> bool:
-        """Whether msgspec itself writes just what `_plain` would make of these, dataclasses among them.
+        """Return whether msgspec can encode all `members` directly, with the same result as converting them first.
 
-        They are looked at together, field by field, with nothing made or run for each: a tenth of the time.
+        Dataclasses and Structs are checked in bulk, one field at a time, without running Python code for each item.
+        That takes a tenth of the time.
         """
         kinds = set(map(type, members))
         if kinds <= FLAT:
@@ -229,10 +242,14 @@ class ValueEncoding:
         )
 
     def _columns(self, members: Collection[Any], depth: int, trusting: bool) -> dict[str, Any] | None:
-        """Records of one class to be compared: each field of all, without those that have their default everywhere.
+        """Convert records of a single class to one list per field, for comparing the states of cluster members.
 
-        None for other members. What it is must follow from the members alone, and not from what is quicker: members of
-        the cluster may have another field.
+        A field is omitted if it has its default value in every record. The result must depend only on the records'
+        values, never on which path is faster, because other cluster members may run a version of the class with another
+        field.
+
+        Returns:
+            The lists by field name, or None if the items are not unregistered records of a single class.
         """
         kinds = set(map(type, members))
         kind = kinds.pop()
@@ -255,7 +272,7 @@ class ValueEncoding:
             if together is None:
                 return {key: self._plain(each, depth - 1, trusting) for key, each in value.items()}
             return value if self._with_defaults else [[*value], together]
-        parts = [map_header(len(value))]  # written by hand: an extension cannot be the key of a Python dict
+        parts = [map_header(len(value))]  # encoded directly, because an Ext cannot be a dict key
         for key, each in value.items():
             if is_record(key.__class__) and self._registry.writer_of(key.__class__) is None:
                 raise SerializationError(f"register {type_name(key.__class__)} to use it as the key of a dict")
@@ -315,19 +332,26 @@ class ValueEncoding:
         return shape
 
     def _meet(self, kind: Any) -> None:
-        """Called with each class of records before the first of them is written."""
+        """A hook that is called once for each dataclass or Struct class, before its first instance is encoded."""
 
     def _too_deep(self) -> SerializationError:
         return SerializationError(
             f"a value nested deeper than {self._serializer.max_depth}, or one that contains itself"
         )
 
-    # --- writing again ------------------------------------------------------------------------------------------------
+    # --- preserving unknown fields ------------------------------------------------------------------------------------
 
     def keep_unknown(self, value: Any, data: bytes, read: Any, stored: bytes) -> bytes:
-        """Add to `data`, the bytes of `value`, the fields that records have in `stored`, and lost when that was `read`.
+        """Return the encoding of a modified value, with the stored fields that this program's classes lack added back.
 
-        Such a field stays with the record in the same place, if that is of the same class. It is never decoded.
+        An unknown field is copied, without being decoded, to the record at the same location in the new value, provided
+        that the record has the same class.
+
+        Args:
+            value: The new value.
+            data: The encoding of `value`.
+            old_value: The result of decoding `stored`, which lacks the unknown fields.
+            stored: The encoding of the previous value.
         """
         kind = value.__class__
         if kind is not read.__class__ or data == stored or not self._has_members(kind):
@@ -347,14 +371,14 @@ class ValueEncoding:
         return encode_plain(msgspec.msgpack.Ext(code, body)) if start else body
 
     def _has_members(self, kind: Any) -> bool:
-        """Whether its objects are written member by member, and in an order that is theirs."""
+        """Return whether a class is a list, tuple, dict or record that is encoded item by item, in order."""
         registration = self._registry.writer_of(kind)
         if registration is not None and (registration.serializer is not None or is_serializable(kind)):
             return False
         return kind in (list, tuple, dict) or is_record(kind)
 
     def _body(self, data: bytes) -> bytes:
-        """The array or map within a tuple, or a registered record; of others, the bytes themselves."""
+        """Return the array or map inside an encoded tuple or registered record. Return other data unchanged."""
         start, _, code = extension_of(data)
         return data[start:] if code == TUPLE else self._parts(data[start:])[1] if code == REGISTERED else data
 
@@ -379,15 +403,18 @@ class ValueEncoding:
         return now
 
     def _keep_in_row(self, value: Any, now: list[bytes], read: Any, was: list[bytes]) -> list[bytes]:
-        """Keep them in a Struct that is `array_like`: what is unknown stands at its end."""
+        """Preserve the unknown fields of an `array_like` Struct, which are at the end of its encoded array."""
         shape = self._shape_of(value.__class__)
         for place, get in zip(range(len(shape.tag), min(len(now), len(was))), shape.getters, strict=False):
             now[place] = self.keep_unknown(get(value), now[place], get(read), was[place])
         return now + was[len(now) :]
 
     def _keep_in_list(self, value: Any, now: list[bytes], read: Any, was: list[bytes]) -> list[bytes]:
-        """A member that has not changed is found wherever it is now. One that has is known by its position, unless the
-        list is shorter than it was: then it might get what belonged to another."""
+        """Preserve the unknown fields of a list's items, by matching each new item with a stored item.
+
+        An unchanged item is matched by value, even if it has moved. A changed item is matched by position, unless the
+        list has become shorter, because the item might then receive the fields of a different item.
+        """
         if len(read) != len(was) or is_flat(read):
             return now
         places: dict[bytes, list[int]] = {}
@@ -401,13 +428,16 @@ class ValueEncoding:
                 now[place] = self.keep_unknown(value[place], now[place], read[origin], was[origin])
         return now
 
-    # --- writing later ------------------------------------------------------------------------------------------------
+    # --- deferred encoding --------------------------------------------------------------------------------------------
 
     def copied(self, members: Any) -> Any:
-        """A dict or list of its own as something to be encoded later, when what it holds may have changed; or None.
+        """Copy the items of a dict or list, so that they can be encoded later even if the originals change.
 
-        That is quick for what never changes itself, and for records whose fields are annotated as that. Others are
-        to be encoded at once.
+        Only immutable values, and records whose fields are annotated as immutable, can be copied quickly. The caller
+        must own the container, because it may be returned without being copied.
+
+        Returns:
+            The copy, or None if the items must be encoded immediately.
         """
         values = members.values() if members.__class__ is dict else members
         if members.__class__ is dict and not is_flat(members):
@@ -423,13 +453,17 @@ class ValueEncoding:
             return None
         try:
             rows = msgspec.convert([*values], copy, from_attributes=True)
-        except msgspec.ValidationError:  # one lacks an attribute
+        except msgspec.ValidationError:  # a record lacks an attribute
             return None
         return dict(zip(members, rows, strict=True)) if members.__class__ is dict else rows
 
     def encode_copied(self, members: Any) -> bytes:
-        """Encode what `copied` returned, as it was then. Raises SerializationError as `encode`, and for a field that
-        can change although it is annotated as what cannot."""
+        """Encode the items that `copy_for_encoding` returned.
+
+        Raises:
+            SerializationError: If `encode` would refuse the items, or a field that is annotated as immutable contains a
+                mutable object.
+        """
         values = [*members.values()] if members.__class__ is dict else members
         kind = values[0].__class__
         if kind not in FLAT:
@@ -450,7 +484,11 @@ class ValueEncoding:
     # --- reading ------------------------------------------------------------------------------------------------------
 
     def decode(self, data: bytes | bytearray | memoryview) -> Any:
-        """The value `data` encodes, as the built-in or registered type it was. Raises: DecodeError."""
+        """Decode `data` to the built-in or registered type that it was encoded from.
+
+        Raises:
+            DecodeError: If `data` is not a valid encoding, or is nested too deeply.
+        """
         if data.__class__ is not bytes:
             data = _as_bytes(data)
         if data and data[0] in CONTAINER_HEADS and is_deeper(data, self._serializer.max_depth):
@@ -458,26 +496,27 @@ class ValueEncoding:
         return self.decode_trusted(data)
 
     def decode_trusted(self, data: bytes) -> Any:
-        """Decode as `decode` does, bytes that are known not to be nested too deeply."""
+        """Like `decode`, but skip the check of nesting depth."""
         try:
             return self._decode_any(data)
         except DecodeError:
             raise
-        except Exception as error:  # registered types run code of their own, which may raise anything on bad bytes
+        except Exception as error:  # custom serializers may raise any exception on invalid bytes
             if is_of_signal_handler(error):
                 raise
             raise DecodeError(f"{len(data)} bytes are not a value: {error}") from error
 
     def decode_in_steps(self, data: bytes, kind: Any, count: int) -> Any:
-        """Decode as `decode_trusted` and `convert` do, a `dict[..., ...]` or `list[...]`: `count` members at a time.
+        """Decode a large dict or list as `target_type`, `count` items at a time, so that other threads can run.
 
-        A dict is parted as a list of its keys and values. No other thread runs until it is, and as a dict that would
-        take three times as long.
+        The result is the same as that of `decode_trusted` followed by `convert`. A dict is first split into a flat list
+        of encoded keys and values. No other thread runs during the split, which would take three times as long if it
+        built a dict.
         """
         is_dict = get_origin(kind) is dict
         try:
             left = iter(self._decode_raw_list(_as_array(data) if is_dict else data))
-        except Exception:  # it is something else, and the type may yet take that
+        except Exception:  # not a map or array, but it may still convert to the type
             return self.convert(self.decode_trusted(data), kind)
         of_members = [list[each] for each in get_args(kind)]  # type: ignore[valid-type]  # of keys, of values
         found = dict[Any, Any]()
@@ -494,15 +533,19 @@ class ValueEncoding:
         return self.convert(self.decode_trusted(array_header(len(members)) + b"".join(members)), kind)
 
     def convert(self, value: Any, kind: Any) -> Any:
-        """A decoded value as `kind`. Raises: DecodeError if it does not fit."""
+        """Convert a decoded value to `target_type`.
+
+        Raises:
+            DecodeError: If the value does not match the type.
+        """
         try:
             if isinstance(kind, type) and isinstance(value, kind) and not isinstance(value, int):
                 return value
             return msgspec.convert(value, kind, builtin_types=_BUILT_IN_TYPES, dec_hook=_as_instance)
         except Exception as error:
-            if not isinstance(error, msgspec.ValidationError) and is_of_signal_handler(error):  # which is slow
+            if not isinstance(error, msgspec.ValidationError) and is_of_signal_handler(error):  # this check is slow
                 raise
-            # msgspec makes Enums from values but does not take members, so it gets those.
+            # msgspec converts values to Enum members but rejects the members themselves, so retry with their values.
             try:
                 lowered = _lowered(value)
                 return msgspec.convert(lowered, kind, builtin_types=_BUILT_IN_TYPES, dec_hook=_as_instance)
@@ -560,13 +603,13 @@ class ValueEncoding:
 
 
 def _as_bytes(data: Any) -> bytes:
-    """Return `bytes(data)`, without allocating the zero bytes that it would make of a number.
+    """Return `bytes(data)`, but refuse an int instead of allocating that many zero bytes.
 
-    A client can put a number into the log in the place of a command's arguments, and a MemoryError would halt every
-    member. The error here is the one that decoding those zero bytes gives, so all releases have the same result.
+    A client can put an int into the log in place of a command's arguments, and a MemoryError would halt every member.
+    The error message is the same as decoding those zero bytes would produce, so all releases return the same result.
 
     Raises:
-        DecodeError: `data` is a number of bytes that cannot be a value.
+        DecodeError: If `data` is an int, and that many zero bytes would not be a valid value.
     """
     if data.__class__ is int and 1 < data <= sys.maxsize - sys.getsizeof(b""):
         raise DecodeError(f"{data} bytes are not a value: MessagePack data is malformed: trailing characters (byte 1)")
@@ -574,7 +617,11 @@ def _as_bytes(data: Any) -> bytes:
 
 
 def _as_array(data: bytes) -> bytes:
-    """Turn a MessagePack map into the array of its keys and values. Raises ValueError for what is no map."""
+    """Convert an encoded MessagePack map to an encoded array of alternating keys and values.
+
+    Raises:
+        ValueError: If `data` is not a map.
+    """
     if not _is_map(data):
         raise ValueError("it is no map")
     size = {0xDE: 3, 0xDF: 5}.get(data[0], 1)
@@ -591,7 +638,7 @@ def _is_array(data: bytes) -> bool:
 
 
 class ReadyBytes:
-    """The bytes of a value, which a `StoredEncoding` takes as they are."""
+    """A value that is already encoded, which `StoredEncoding` passes through unchanged."""
 
     __slots__ = ("data",)
 
@@ -600,7 +647,10 @@ class ReadyBytes:
 
 
 class StoredEncoding(ValueEncoding):
-    """Encodes what a handle stores, to be read as `type`. Warns of each class once whose objects come back as less."""
+    """Encodes the values that a handle stores, and warns about classes that would be lost when they are read as `type`.
+
+    One warning is logged for each class whose objects would be decoded as a base class or a dict.
+    """
 
     def __init__(self, serializer: "Serializer", registry: TypeRegistry, type: Any) -> None:
         super().__init__(serializer, registry)
@@ -624,7 +674,10 @@ class StoredEncoding(ValueEncoding):
 
 
 def _records_in(type: Any) -> set[Any] | None:
-    """Find the dataclasses and Structs that a type names, also in their fields; None: that cannot be known."""
+    """Return the dataclasses and Structs that appear in a type annotation, including in their fields.
+
+    Return None if an annotation cannot be resolved.
+    """
     found = set[Any]()
     left = [type]
     while left:
@@ -639,22 +692,22 @@ def _records_in(type: Any) -> set[Any] | None:
             found.add(kind)
             try:
                 left += get_type_hints(kind).values()
-            except Exception:  # of a class within a function, say
+            except Exception:  # for example, the class is local to a function
                 return None
     return found
 
 
 class EncodingWithoutDefaults(ValueEncoding):
-    """Leaves out the fields that have their default, and is decoded as any other.
+    """An encoding that omits fields that have their default value, and can be decoded normally.
 
-    So members of a cluster write the same while the class of some has a field more.
+    All cluster members then write the same bytes, even if some run a version of a class with an additional field.
     """
 
     def __init__(self, serializer: "Serializer", registry: TypeRegistry) -> None:
         super().__init__(serializer, registry, with_defaults=False, names_enums=True)
 
     def _together(self, members: Collection[Any], depth: int, trusting: bool) -> None:
-        """Look at each, because what is compared in columns cannot be decoded."""
+        """Disable bulk conversion, because its column-wise output cannot be decoded."""
 
     def _plain_record(self, value: Any, depth: int, trusting: bool) -> Any:
         shape = self._shape_of(value.__class__)
@@ -678,7 +731,7 @@ def _refusal(value: Any) -> str:
 
 @lru_cache(maxsize=1024)
 def _has_plain_values(kind: type[enum.Enum]) -> bool:
-    """Whether each member can be found by its value in MessagePack: all are texts, or all numbers of 64 bits."""
+    """Return whether the values of an Enum are all strings, or all ints that fit in 64 bits."""
     values = [member.value for member in kind]
     return all(type(each) is str for each in values) or all(
         type(each) is int and INT_MIN <= each <= INT_MAX for each in values
@@ -691,7 +744,7 @@ def _is_default(shape: _Shape, attribute: str, member: Any) -> bool:
 
 
 def _defaults(kind: Any) -> dict[str, Any]:
-    """The defaults of its fields; of a factory, what it makes now."""
+    """Return the default values of a dataclass's or Struct's fields, calling default factories where needed."""
     found: Any = msgspec.structs.fields(kind) if issubclass(kind, msgspec.Struct) else dataclasses.fields(kind)
     defaults: dict[str, Any] = {}
     for each in found:
@@ -721,14 +774,16 @@ def _shape(kind: Any, defaults: dict[str, Any]) -> _Shape:
 
 @lru_cache(maxsize=1024)
 def _row_of(kind: Any) -> Any:
-    """list[...] of a Struct with the same fields, into which many objects are copied together; None for a class with a
-    field that may change, or that msgspec writes otherwise."""
+    """Return a type `list[S]` for copying records of a class in bulk, where S is a new Struct with the same fields.
+
+    Return None if the class has a field that may be mutable, or if msgspec would encode it differently from Copycat.
+    """
     shape = _shape(kind, {})
     if not shape.is_native or any(attribute != name for attribute, name in shape.fields):
         return None
     try:
         hints = get_type_hints(kind)
-    except Exception:  # of a class within a function, say
+    except Exception:  # for example, the class is local to a function
         return None
     if not shape.fields or not all(_never_changes(hints.get(name)) for name, _ in shape.fields):
         return None
@@ -737,7 +792,7 @@ def _row_of(kind: Any) -> Any:
 
 
 def _never_changes(kind: Any) -> bool:
-    """Whether what is annotated so can only be replaced."""
+    """Return whether a type annotation allows only immutable scalars and Enum members."""
     origin = get_origin(kind)
     if origin is Annotated:
         return _never_changes(get_args(kind)[0])
