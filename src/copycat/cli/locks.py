@@ -49,8 +49,8 @@ class PathClaims(NamedTuple):
     """The holders and waiters of one lock, election or semaphore.
 
     Attributes:
-        holding: The number of holders, or None if the user may not read the resource.
-        waiting: The number of waiters, or None if the user may not read the resource.
+        holder_count: The number of holders, or None if the user may not read the resource.
+        waiter_count: The number of waiters, or None if the user may not read the resource.
         holders: The requests of the holders. A long list is truncated.
         line: The requests in the wait queue. A long list is truncated.
     """

@@ -1,7 +1,7 @@
 """Benchmark helpers: load generation, control of client processes, CPU accounting and statistics.
 
-A client process receives its job in its arguments. It prints READY, waits for GO on stdin, and prints its result as one
-line of JSON. Both `copycat bench` and the programs in `benchmarks/` use this module.
+A client process receives its job in its arguments. It prints "ready", waits for "go" on stdin, and prints its result as
+one line of JSON. Both `copycat bench` and the programs in `benchmarks/` use this module.
 """
 
 import asyncio
@@ -98,7 +98,7 @@ async def bear(load: Load, seconds: float) -> Figures:
 
 
 async def told_to_go() -> None:
-    """Print READY, and wait until the parent process sends GO on stdin.
+    """Print "ready", and wait until the parent process sends "go" on stdin.
 
     Raises:
         CopycatError: If the parent process has exited.
@@ -195,7 +195,7 @@ async def measure_each(
 
     Args:
         servers: The process id of each server whose CPU time can be read, by member id.
-        on_start: Called when the clients are sent GO.
+        on_start: Called when the clients are told to start.
 
     Returns:
         The result of each client, and the CPU time that each server used during the measurement.

@@ -32,12 +32,12 @@ the two seconds that a process has left after a disk failure.
 
 
 def write_in_background(formatter: logging.Formatter) -> None:
-    """Make writes to `sys.stdout` and `sys.stderr` return at once, until the process ends.
+    """Make writes to `sys.stdout` and `sys.stderr` non-blocking for the rest of the process's lifetime.
 
-    A stream that the program has replaced, or that is missing, stays as it is.
+    A stream that is missing, or that the program has already replaced, is left unchanged.
 
     Args:
-        formatter: Formats the line on stderr that says how many lines were dropped.
+        formatter: Formats the line on stderr that reports how many lines were dropped.
     """
 
     def notice(count: int, name: str) -> str:
@@ -77,7 +77,7 @@ class StderrHandler(logging.StreamHandler[TextIO]):
             self.handleError(record)
 
     def flush(self) -> None:
-        """Wait until the lines so far are written; see `BackgroundWriter.drain`."""
+        """Wait until all buffered lines have been written, or until `BackgroundWriter.drain` times out."""
         writer = getattr(self.stream, "buffer", None)
         if isinstance(writer, BackgroundWriter):
             writer.drain()

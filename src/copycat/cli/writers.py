@@ -54,7 +54,13 @@ class Tally:
 
 @dataclass(slots=True, kw_only=True)
 class Pace:
-    """Controls how fast the writers write: each sends `batch_size` concurrent puts, then sleeps for `delay_seconds`."""
+    """Controls how fast the demo's writers write.
+
+    Attributes:
+        batch: The number of concurrent puts that each writer sends.
+        rest: Seconds to sleep between batches.
+        is_over: Set to True to make the writers stop.
+    """
 
     batch: int
     rest: float = 0.0
@@ -96,7 +102,7 @@ class Writer:
     chain_duplicated: int = 0
 
     async def run(self, pace: Pace, tally: Tally) -> None:
-        """Write batches of puts until `pace.should_stop` is set. Raise any error that an outage does not explain."""
+        """Write batches of puts until `pace.is_over` is set. Raise any error that an outage does not explain."""
         loop = asyncio.get_running_loop()
         while not pace.is_over:
             first = self.next_key

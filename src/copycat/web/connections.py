@@ -368,7 +368,7 @@ class HttpConnection(asyncio.Protocol):
             self._parse()
 
     def _parse(self) -> None:
-        """Give the parser the input, but no further requests while one is being answered."""
+        """Feed buffered input to the HTTP parser, holding back pipelined requests while a response is pending."""
         unparsed = self._unparsed
         transport = self._transport
         while unparsed and self._received <= self._answered and not self._is_held and not transport.is_closing():
