@@ -1,9 +1,9 @@
-"""Rate limits of all processes together, for `limits`, and so for flask-limiter and slowapi.
+"""A storage for the `limits` library (used by flask-limiter and slowapi) that shares rate limits between processes.
 
     import copycat.limits
     Limiter(key_func, app=app, storage_uri="copycat:///srv/shop/data")
 
-Importing this makes `copycat://` known to `limits`.
+Importing this module registers the `copycat://` scheme with `limits`.
 """
 
 import copycat  # noqa: F401  # first: see there what happens if a file of this folder is run
@@ -32,27 +32,27 @@ except ImportError:
 HITS: Final = "limits/hits"
 WINDOWS: Final = "limits/windows"
 END: Final = " ends"
-"""Follows the key of a fixed window in the key of its end."""
+"""The suffix that turns the key of a fixed window's counter into the key that stores the window's expiry time."""
 END_KEY_BYTES: Final = 4095 - len(END)
-"""The longest key that has room for END behind it."""
+"""The maximum length of a key to which EXPIRY_KEY_SUFFIX can still be appended."""
 
 Hit = tuple[float, int]
-"""When, and how many at once."""
+"""The Unix time of a request, and the number of hits that it counts as."""
 
 Hits = DistributedMap[str, int]
 
 
 class _FullError(Exception):
-    """One hit more would be too many."""
+    """Aborts the update of a moving window when the new hits would exceed the rate limit."""
 
 
 class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, TimestampedSlidingWindow):
-    """A storage of `limits`. To count a hit of a fixed window is one command.
+    """A storage backend for `limits`. Counting a hit in a fixed window takes one command.
 
     Args:
-        uri: a directory, as copycat:///srv/shop/data, or servers.
-        open: arguments of `copycat.open`.
-        socket_timeout: the seconds after which calls fail while the cluster is unreachable or silent.
+        uri: A directory, such as copycat:///srv/shop/data, or the URL of servers.
+        open: Additional arguments for `copycat.open`.
+        socket_timeout: The seconds after which calls fail while the cluster is unreachable or unresponsive.
     """
 
     STORAGE_SCHEME: ClassVar[list[str]] = ["copycat"]
@@ -70,22 +70,21 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
 
     @property
     def base_exceptions(self) -> type[Exception]:
-        """The errors that `wrap_exceptions` wraps, and that `in_memory_fallback` of flask-limiter takes for an
-        outage."""
+        """The errors that `wrap_exceptions` wraps, and that trigger flask-limiter's `in_memory_fallback`."""
         return CopycatError
 
     @property
     def _hits(self) -> Hits:
-        """The map of hits by key; and under another key, at which millisecond that ends."""
+        """The map of hit counters. A second key holds the expiry of each fixed window, in Unix milliseconds."""
         return self._place.handle(HITS, Hits)
 
     @property
     def _windows(self) -> DistributedMap[str, list[Hit]]:
-        """The hits of moving windows, the last ones first."""
+        """The map that holds the list of hits of each moving window, newest first."""
         return self._place.handle(WINDOWS, DistributedMap[str, list[Hit]])
 
     def check(self) -> bool:
-        """Whether the limits can be asked."""
+        """Return whether the storage is reachable."""
         try:
             self._hits.size()
         except CopycatError:
@@ -93,14 +92,14 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
         return True
 
     def reset(self) -> int | None:
-        """Forget all limits. The result is how many there were."""
+        """Delete the state of all rate limits, and return how many were deleted."""
         number = self._windows.size() + sum(not key.endswith(END) for key in self._hits.keys())  # noqa: SIM118
         self._hits.clear()
         self._windows.clear()
         return number
 
     def clear(self, key: str) -> None:
-        """Forget a limit."""
+        """Delete the recorded hits of one rate limit."""
         key = _key(key)
         for counts, each in ((self._hits, key), (self._hits, _end(key)), (self._windows, key)):
             counts.remove(each)
@@ -108,10 +107,10 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
     # -- fixed window --------------------------------------------------------------------------------------------------
 
     def incr(self, key: str, expiry: float, amount: int = 1, elastic_expiry: bool = False) -> int:
-        """Count hits. The first begins a window of `expiry` seconds. The result is how many there are in it.
+        """Add hits to a fixed window and return its new total. The first hit starts a window of `expiry` seconds.
 
         Args:
-            elastic_expiry: whether it begins again with each hit, as a strategy of `limits` 4 has it.
+            elastic_expiry: Whether every hit restarts the window, as one strategy of `limits` 4 requires.
         """
         key = _key(key)
         ttl = _ttl(expiry)
@@ -123,18 +122,19 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
         return hits
 
     def get(self, key: str) -> int:
-        """Return how many hits there are in the window."""
+        """Return the number of hits in the current fixed window."""
         return self._window(key)[0]
 
     def get_expiry(self, key: str) -> float:
-        """Return when the window ends, as `time.time` has it; now, if there is none."""
+        """Return the Unix time at which the fixed window ends, or the current time if there is no window."""
         return self._window(key)[1]
 
     def _window(self, key: str) -> tuple[int, float]:
         key = _key(key)
         found = self._hits.get_many([key, _end(key)])
         now = time()
-        if _end(key) not in found:  # the first hit has not written it yet, or an outage came in between
+        # The expiry is missing if the first hit has not written it yet, or if an outage prevented the write.
+        if _end(key) not in found:
             return found.get(key, 0), now
         end = found[_end(key)] / 1000
         return (found.get(key, 0), end) if end > now else (0, now)
@@ -142,8 +142,9 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
     # -- moving window -------------------------------------------------------------------------------------------------
 
     def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
-        """Count hits, unless there were too many in the last `expiry` seconds. The result is whether they count."""
-        if amount <= 0:  # as on Redis, this is not recorded, and gives nothing back
+        """Record hits in a moving window of `expiry` seconds unless they exceed `limit`. Return True if recorded."""
+        # As with Redis, an amount of zero or less is not recorded, and does not refund earlier hits.
+        if amount <= 0:
             return self.get_moving_window(key, limit, expiry)[1] + amount <= limit
 
         def hit(old: list[Hit] | None) -> list[Hit]:
@@ -155,7 +156,7 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
 
         try:
             while True:
-                # A conflict means that other processes were counting hits, so the cluster is busy and has no outage.
+                # A conflict only means that other processes are recording hits. It is not an outage, so retry.
                 with suppress(ConflictError):
                     self._windows.update(_key(key), hit, ttl=_ttl(expiry))
                     return True
@@ -163,7 +164,10 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
             return False
 
     def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
-        """Return the time of the oldest hit that still counts, and how many do. Only the newest `limit` count."""
+        """Return the time of the oldest hit in a moving window, and the number of hits.
+
+        Only the newest `limit` hits are considered.
+        """
         now = time()
         oldest = now
         count = 0
@@ -173,10 +177,11 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
                 count += number
         return oldest, min(count, limit)
 
-    # -- sliding window: this one, and of the one before the share that is not over ------------------------------------
+    # -- sliding window: the current window plus a weighted share of the previous window
+    # ---------------------------------
 
     def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
-        """Count hits, unless that were too many. The result is whether they count."""
+        """Record hits in a sliding window unless they exceed `limit`. Return whether they were recorded."""
         before, rest, now_there, _ = self.get_sliding_window(key, expiry)
         earlier = before * rest / expiry
         if amount > limit or floor(earlier + now_there) + amount > limit:
@@ -184,12 +189,12 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
         current = _key(self.sliding_window_keys(key, expiry, time())[1])
         ttl = _ttl(2 * expiry)
         if floor(earlier + self._hits.add(current, amount, ttl=ttl)) > limit:
-            self._hits.add(current, -amount, ttl=ttl)  # others were faster
+            self._hits.add(current, -amount, ttl=ttl)  # concurrent requests used up the limit first
             return False
         return True
 
     def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
-        """The hits of the window before and for how long they count, and the same of this one."""
+        """Return the hit count and remaining TTL of the previous window, followed by those of the current window."""
         now = time()
         before, this = map(_key, self.sliding_window_keys(key, expiry, now))
         found = self._hits.get_many([before, this])
@@ -202,7 +207,7 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
         )
 
     def clear_sliding_window(self, key: str, expiry: int) -> None:
-        """Forget a limit."""
+        """Delete the hit counters of the previous and the current window."""
         for each in self.sliding_window_keys(key, expiry, time()):
             self.clear(each)
 
@@ -216,4 +221,4 @@ def _end(key: str) -> str:
 
 
 def _ttl(expiry: float) -> float:
-    return max(stored_ttl(expiry), 0.001)  # a window of no length ends at once
+    return max(stored_ttl(expiry), 0.001)  # a zero-length window expires immediately

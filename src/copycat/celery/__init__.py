@@ -1,10 +1,10 @@
-"""Celery without a server beside it: broker, results and schedule on Copycat.
+"""A broker, result backend and beat scheduler for Celery that need no separate server.
 
     import copycat.celery
     app = Celery("shop", broker="copycat:///srv/shop/data", backend="copycat:///srv/shop/data")
 
-Importing this makes `copycat://` known to Celery. The `celery` command imports it through an entry point, also
-for users of other brokers, so the classes are loaded when they are first used.
+Importing this module registers the `copycat://` scheme with Celery. The `celery` command imports it through an entry
+point, even for users of other brokers, so the classes are loaded on first use.
 """
 
 import copycat  # noqa: F401  # first: see there what happens if a file of this folder is run
@@ -20,7 +20,7 @@ from celery.signals import celeryd_init, worker_init
 from kombu.transport import TRANSPORT_ALIASES
 from kombu.utils.url import maybe_sanitize_url
 
-from copycat.celery import role  # noqa: F401  # it must get the signals of a worker that starts
+from copycat.celery import role  # noqa: F401  # connects to the signals of a starting worker
 from copycat.util.lazy_import import load_later
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ else:
 __all__ = ["Backend", "CopycatTransport", "Scheduler"]
 
 if celery.VERSION < (5, 4):
-    from copycat.plugins import check_framework  # which is slow to load
+    from copycat.plugins import check_framework  # imported late, because it is slow to load
 
     check_framework(celery, "5.4")
 
@@ -49,7 +49,10 @@ BACKEND_ALIASES["copycat"] = "copycat.celery:Backend"
 
 
 def _without_password(url: Any, *arguments: Any, **options: Any) -> Any:
-    """A URL for `celery report` and `inspect conf`. Copycat's have no password, and kombu fails at several servers."""
+    """Mask the password in a URL for `celery report` and `inspect conf`, but return Copycat URLs unchanged.
+
+    Copycat URLs contain no password, and kombu cannot parse a URL with several servers.
+    """
     if isinstance(url, str) and url.startswith("copycat://"):
         return url
     return maybe_sanitize_url(url, *arguments, **options)
@@ -62,7 +65,10 @@ if not hasattr(utils, "sanitize_url"):  # before Celery 5.7
 @celeryd_init.connect
 @worker_init.connect  # with `broker_transport` alone, this module is imported after the first signal
 def _mingle(**options: object) -> None:
-    """Have a new worker learn from the others which tasks were revoked. Celery asks only where it knows the broker."""
-    from celery.worker.consumer.mingle import Mingle  # which only workers need
+    """Enable Celery's mingle step, in which a new worker learns from other workers which tasks were revoked.
+
+    Celery runs this step only for transports that it lists as compatible.
+    """
+    from celery.worker.consumer.mingle import Mingle  # imported late, because only workers need it
 
     Mingle.compatible_transports = {*Mingle.compatible_transports, "copycat"}

@@ -1,7 +1,7 @@
-"""Celery's broker: a transport of kombu on Copycat's queues.
+"""Celery's broker: a kombu transport that is backed by Copycat's queues.
 
-Calls of kombu come from any thread, and wait. What a worker consumes arrives on the loop of the Copycat. It reaches the
-worker's thread through a queue, with a bell that the event loop of kombu hears.
+kombu calls the transport from any thread, and the calls block. Consumed messages arrive on Copycat's event loop. They
+reach the worker's thread through a thread-safe queue, and a pipe wakes kombu's event loop.
 """
 
 import logging
@@ -51,30 +51,36 @@ SCHEME: Final = "copycat://"
 SETTING: Final = "broker_url"
 
 ATTEMPTS: Final = 20
-"""How often a message is delivered to workers that die with it, as with RabbitMQ."""
+"""How many times a message is delivered before it is dead-lettered, if its workers keep dying. RabbitMQ's default."""
 TRANSIENT: Final = 1
-"""The `delivery_mode` of events and of remote control."""
+"""The AMQP `delivery_mode` of non-persistent messages, which Celery uses for events and remote control."""
 STATUS_EVENTS: Final = ("worker.heartbeat", "worker.offline")
-"""The routing keys of events that do not wait through an outage: the worker could not shut down meanwhile."""
+"""The routing keys of events that fail fast during an outage, because waiting would block the worker's shutdown."""
 
 ASIDE: Final = "celery/aside"
 ASIDE_SECONDS: Final = 30 * 86400.0
-"""So long the workers know which messages that were set aside they have told of."""
+"""How long workers remember that a dead-lettered message has already been reported."""
 
 OF_ONE_PROCESS: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|\.pidbox$")
-"""How kombu and Celery name a queue that only one process reads: for replies, events, broadcasts, remote control."""
+"""Matches the names that kombu and Celery give to queues that only one process reads.
+
+Such queues carry replies, events, broadcasts and remote-control commands.
+"""
 
 Arrived = tuple[Any, str, Payload, Box | None]
-"""A channel, the name of a queue, a message of it, and its box if the queue is one."""
+"""A received message as a tuple of channel, queue name, payload, and the `LocalQueue` it came from, if any."""
 
 
 class TooLargeToStoreError(TooLargeError, EncodeError):
-    """Arguments or a result are too large. Celery ends a task as FAILURE that meets an EncodeError when it is done."""
+    """A task's arguments or result are too large to store.
+
+    It derives from EncodeError, so that Celery marks a task as FAILURE if its result cannot be stored.
+    """
 
 
 @contextmanager
 def refusing(what: str) -> Iterator[None]:
-    """Raise TooLargeToStoreError for what is too large."""
+    """Convert a TooLargeError into a TooLargeToStoreError whose message starts with `description`."""
     try:
         yield
     except TooLargeError as error:
@@ -84,28 +90,31 @@ def refusing(what: str) -> Iterator[None]:
 
 
 def _text(name: Any) -> str:
-    """Return the name of a queue or exchange, or a routing key, as a plain `str`. None is the empty name."""
+    """Convert a queue name, exchange name or routing key to a plain `str`. None becomes the empty string."""
     return "" if name is None else key_text(name)
 
 
 class Name(str):
-    """The name of a message that this process sends. What it has received, and sends on, has a text."""
+    """Marks a delivery tag that this process assigned while publishing, so that a retry keeps the same tag.
+
+    A message that was received and is published again has a plain `str` tag, and therefore gets a new tag.
+    """
 
     __slots__ = ()
 
 
 class QoS(virtual.QoS):
-    """The limit of a channel. What it has not acknowledged is in its Consumer."""
+    """The prefetch limit and acknowledgements of a channel. The channel's `Consumer` tracks unacknowledged messages."""
 
     def append(self, message: Any, delivery_tag: str) -> None:
-        """Nothing to remember: the queue holds it."""
+        """Do nothing, because the distributed queue already tracks unacknowledged messages."""
 
     def ack(self, delivery_tag: str) -> None:
-        """The message is done."""
+        """Acknowledge a message, which removes it from its queue."""
         self.channel.settle(delivery_tag, Settled.DONE)
 
     def reject(self, delivery_tag: str, requeue: bool = False) -> None:
-        """The message is done, or returns to its place."""
+        """Discard a message, or with `requeue` return it to its original position in the queue."""
         self.channel.settle(delivery_tag, Settled.REFUSED if requeue else Settled.DONE)
 
     def restore_unacked(self) -> None:
@@ -113,12 +122,12 @@ class QoS(virtual.QoS):
         self.channel.requeue_all()
 
     def restore_unacked_once(self, stderr: Any = None) -> None:
-        """Nothing to restore: what a process holds returns when it ends."""
+        """Only cancel kombu's finalizer, because the cluster requeues a process's messages when the process exits."""
         self._on_collect.cancel()
 
 
 class CopycatChannel(virtual.Channel):
-    """A channel of kombu.
+    """A kombu channel that is backed by Copycat.
 
     Its methods convert names to plain `str`, because applications also pass enums and other subclasses.
     docs/how-to/use-celery.md describes the `broker_transport_options`.
@@ -144,22 +153,25 @@ class CopycatChannel(virtual.Channel):
         self._queues = Queues(lambda: connection.place, connection.declared)
         self._consumer: Consumer | None = None
         self._pool = Pool(None)
-        self._limit = 0  # of the consumer
-        self._is_paused = False  # whether the consumer has queues from which it does not take yet
-        self._from_boxes: dict[str, tuple[Box, Payload]] = {}  # delivered and not settled, by delivery tag
+        self._limit = 0
+        self._is_paused = False  # whether the consumer waits for `request_messages` before it takes messages
+        self._from_boxes: dict[str, tuple[Box, Payload]] = {}  # by delivery tag
 
     # -- queues --------------------------------------------------------------------------------------------------------
 
     def prepare_queue_arguments(self, arguments: dict[str, Any], **options: Any) -> dict[str, Any]:
-        """Name arguments as RabbitMQ does."""
+        """Convert queue options to RabbitMQ's `x-` arguments."""
         prepared: dict[str, Any] = to_rabbitmq_queue_arguments(arguments, **options)
         return prepared
 
     def queue_declare(self, queue: str | None = None, passive: bool = False, **options: Any) -> Any:
-        """Declare a queue;
+        """Declare a queue.
 
         Args:
-            passive: only ask how many messages it has. Raises ChannelError if there is none then.
+            passive: Whether to only return the queue's message count, without creating the queue.
+
+        Raises:
+            ChannelError: If `passive` is true and the queue does not exist.
         """
         queue = _text(queue)
         if passive and queue and self._has_queue(queue):
@@ -209,19 +221,20 @@ class CopycatChannel(virtual.Channel):
     # -- sending -------------------------------------------------------------------------------------------------------
 
     def basic_publish(self, message: Payload, exchange: str, routing_key: str, **options: Any) -> Any:
-        """Send a message. When kombu had to try again to declare its queue, it has closed this channel, and uses it
-        all the same: an error has it send by its new one."""
+        """Publish a message to an exchange."""
+        # If kombu had to retry declaring the queue, it has closed this channel, but still publishes on it. The error
+        # makes kombu retry on its new channel.
         if self.closed:
             raise ConnectError("the channel was closed after an error: send it again")
         properties = message["properties"]
         if exchange and self.confirm_publish and properties.get("delivery_mode") != TRANSIENT:
             self._exchanges.refresh(with_type=exchange not in self.state.exchanges)
         result = super().basic_publish(message, _text(exchange), _text(routing_key), **options)
-        properties["delivery_tag"] = str(properties["delivery_tag"])  # to publish it again is no longer a retry
+        properties["delivery_tag"] = str(properties["delivery_tag"])  # publishing it again is not a retry
         return result
 
     def _inplace_augment_message(self, message: Payload, exchange: str, routing_key: str) -> None:
-        """Name a message. When kombu sends it again after an error, it keeps its name, by which queues know it."""
+        """Assign a delivery tag to a message. A retry keeps the same tag, so that queues can detect the duplicate."""
         given = message["properties"].get("delivery_tag")
         super()._inplace_augment_message(message, exchange, routing_key)
         name = given if isinstance(given, Name) else Name(message["properties"]["delivery_tag"])
@@ -237,7 +250,11 @@ class CopycatChannel(virtual.Channel):
             self._queues.put(queue, message, delay=delay, confirm=self.confirm_publish)
 
     def _is_for_box(self, queue: str, message: Payload) -> bool:
-        """Send a message to the box of this name. Returns whether there is one, or was: its process may have gone."""
+        """Try to send a message to a queue that is local to one process. Return False if it must be stored instead.
+
+        The result is also True if the name looks like that of a local queue but has no listener, because its process
+        may have exited. The message is then dropped.
+        """
         is_status = message["properties"].get("delivery_info", {}).get("routing_key") in STATUS_EVENTS
         exchanges = Exchanges(self._transport.fail_fast_place) if is_status else self._exchanges
         try:
@@ -262,7 +279,7 @@ class CopycatChannel(virtual.Channel):
     def exchange_declare(
         self, exchange: str | None = None, type: str = "direct", *arguments: Any, **options: Any
     ) -> None:
-        """Declare an exchange: all processes learn its type."""
+        """Declare an exchange, and share its type with all processes."""
         exchange = _text(exchange)
         type = _text(type or "direct")
         super().exchange_declare(exchange, type, *arguments, **options)
@@ -277,7 +294,7 @@ class CopycatChannel(virtual.Channel):
         self._exchanges.set_type(exchange, None)
 
     def typeof(self, exchange: str, default: str = "direct") -> Any:
-        """The type of an exchange, also if another process has declared it."""
+        """Return the type of an exchange, even if it was declared by another process."""
         exchange = _text(exchange)
         is_known = exchange in self.state.exchanges
         return super().typeof(exchange, default if is_known else self._exchanges.type_of(exchange) or default)
@@ -290,7 +307,7 @@ class CopycatChannel(virtual.Channel):
         try:
             super().queue_bind(*binding, arguments, **options)
         except CopycatError:
-            self.state.binding_delete(*binding)  # else kombu would skip the next attempt
+            self.state.binding_delete(*binding)  # otherwise kombu would skip the next attempt
             raise
 
     def _queue_bind(self, exchange: str, routing_key: str, pattern: str, queue: str) -> None:
@@ -299,27 +316,27 @@ class CopycatChannel(virtual.Channel):
     def queue_unbind(
         self, queue: str, exchange: str | None = None, routing_key: str = "", arguments: Any = None, **options: Any
     ) -> None:
-        """Send to this queue no more."""
+        """Remove the binding between a queue and an exchange."""
         binding = _text(queue), _text(exchange or "amq.direct"), _text(routing_key)
         self.state.binding_delete(*binding)
         self._exchanges.unbind(*binding)
 
     def get_table(self, exchange: str) -> list[tuple[str, str | None, str]]:
-        """The bindings of an exchange, as its type has them."""
+        """Return the bindings of an exchange, in the form that kombu's exchange type expects for routing."""
         prepare = self.typeof(exchange).prepare_bind
         return [prepare(queue, exchange, key, None) for queue, key in self._exchanges.table(exchange)]
 
     def _lookup(self, exchange: str, routing_key: str, default: str | None = None) -> list[str]:
         is_direct = exchange and self.typeof(exchange).type == "direct"
         if is_direct and all(key != routing_key for _, key in self._exchanges.table(exchange)):
-            self._exchanges.refresh()  # the queue for a reply was bound just now
+            self._exchanges.refresh()  # a reply queue may have just been bound
         found: list[str] = super()._lookup(exchange, routing_key, default)
         return found
 
     # -- consumers -----------------------------------------------------------------------------------------------------
 
     def _consuming(self) -> Consumer:
-        """The consumer that holds messages for this channel. Called on the loop."""
+        """Return this channel's consumer, and create it on first use. This must run on Copycat's event loop."""
         if self._consumer is None:
             self._consumer = Consumer(
                 lambda queue, message: self._transport.arrive((self, queue, message, None)),
@@ -333,25 +350,27 @@ class CopycatChannel(virtual.Channel):
         return self._consumer
 
     async def _is_first_to_tell(self, path: str, id: int) -> bool:
+        """Record that a dead-lettered message is being reported. Return False if another worker already reported it."""
         told: Any = await self._loop.copycat.create(ASIDE, collections.DistributedMap[tuple[str, int], bool])
         return await told.put_if_absent((path, id), True, ttl=ASIDE_SECONDS) is None
 
     def basic_qos(self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False) -> None:
-        """Hold at most `prefetch_count` messages at once; 0: no limit."""
+        """Limit the channel to `prefetch_count` unacknowledged messages. 0 means no limit."""
         super().basic_qos(prefetch_size, prefetch_count, apply_global)
         self._update_limit()
 
     def _update_limit(self) -> None:
         limit = self.qos.prefetch_count or (UNLIMITED if self._pool.is_of_worker else 0)
         self._loop.tell(lambda: self._consuming().set_limit(limit))
-        if not self._limit:  # the consumer has taken messages one request at a time, and waits for the next
+        # Without a limit, the consumer took one message per request, and is now waiting for the next request.
+        if not self._limit:
             self._is_paused = True
         self._limit = limit
 
     def basic_consume(
         self, queue: str, no_ack: bool, callback: Callable[[Any], Any], consumer_tag: str, **options: Any
     ) -> None:
-        """Have `callback` called with the messages of a queue."""
+        """Start consuming a queue, and call `callback` with each message."""
         queue = _text(queue)
 
         def deliver(raw: Payload) -> Any:
@@ -369,7 +388,8 @@ class CopycatChannel(virtual.Channel):
             box.consume(lambda message: self._transport.arrive((self, queue, message, box)))
         else:
             self._consume_stored(queue, consumer_tag)
-        # kombu passes `nowait` with all queues of a consumer but the last. To begin before that would favour the first.
+        # kombu passes `nowait` for all queues of a consumer except the last. Starting earlier would favour the first
+        # queue.
         if self._limit and not options.get("nowait"):
             self.request_messages()
         self._transport.ring()
@@ -392,7 +412,7 @@ class CopycatChannel(virtual.Channel):
             self._loop.tell(lambda: self._consuming().request())
 
     def deliver(self, queue: str, message: Payload, box: Box | None) -> bool:
-        """Pass a message that has arrived to its callback. Return False if it was cancelled or lost since."""
+        """Pass a received message to its queue's callback. Return False if it was cancelled or lost in the meantime."""
         tag = message["properties"]["delivery_tag"]
         callback = self._transport._callbacks.get(queue)
         if box is not None:
@@ -408,7 +428,7 @@ class CopycatChannel(virtual.Channel):
         return True
 
     def _reader(self, consumer_tag: str) -> str:
-        """The name of a consumer that no other process has."""
+        """Return an id for a consumer that is unique across all processes."""
         return f"{self._exchanges.id}/{self.channel_id}/{consumer_tag}"
 
     def _get(self, queue: str, timeout: float | None = None) -> Payload:
@@ -424,10 +444,10 @@ class CopycatChannel(virtual.Channel):
         return self._queues.call(path, lambda queue: self._loop.wait(lambda: self._consuming().get(queue)))
 
     def basic_get(self, queue: str, no_ack: bool = False, **options: Any) -> Any:
-        """The next message of a queue, or None.
+        """Return the next message of a queue, or None if the queue is empty.
 
         Args:
-            no_ack: it is done at once.
+            no_ack: Whether to acknowledge the message immediately.
         """
         message = super().basic_get(_text(queue), no_ack, **options)
         if message is not None and no_ack:
@@ -435,28 +455,31 @@ class CopycatChannel(virtual.Channel):
         return message
 
     def basic_cancel(self, consumer_tag: str) -> None:
-        """Take no more messages for this consumer. What it has stays its own."""
+        """Stop delivering messages to a consumer. Messages that were already delivered stay reserved for it."""
         if consumer_tag not in self._consumers:
             return
         self._consumers.remove(consumer_tag)
         queue = self._tag_to_queue.pop(consumer_tag)
         self._transport._callbacks.pop(queue, None)
         if queue in self._exchanges.boxes:
-            self._drop_box(queue)  # as RabbitMQ does with the queues of a connection
+            self._drop_box(queue)  # as RabbitMQ does with a connection's exclusive queues
             return
         self._release(lambda consumer: consumer.cancel(queue))
         if queue in self._transport.transient and self._exchanges.leave(queue, self._reader(consumer_tag)):
-            self.queue_delete(queue)  # it was the last one
+            self.queue_delete(queue)  # this was the queue's last consumer
 
     def _drop_box(self, queue: str) -> None:
-        """Delete a box. A shutdown does not wait through an outage for this: the bindings end with the process."""
+        """Delete a local queue and its bindings, without waiting through an outage.
+
+        Waiting would delay a shutdown, and the bindings are removed anyway when the process exits.
+        """
         self.state.queue_bindings_delete(queue)
         with suppress(*TROUBLE):
             Exchanges(self._transport.fail_fast_place).unbind(queue)
         self._exchanges.close_box(queue)
 
     def _set_aside(self, path: str, message: Payload, attempts: int) -> None:
-        """Tell of a message at which workers died each time, and those who wait for its task."""
+        """Log a message that was dead-lettered because its workers kept dying, and mark its task as failed."""
         _log.error(
             "task %s was set aside after %d attempts, because its workers died with it: it is in %s",
             (message.get("headers") or {}).get("id"),
@@ -467,14 +490,14 @@ class CopycatChannel(virtual.Channel):
         self._pool.fail(self.Message(message, channel=self), why)
 
     def _lose(self, message: Payload) -> None:
-        """Tell of a message whose large body has gone, and those who wait for its task."""
+        """Log a message whose large body is no longer stored, and mark its task as failed."""
         why = DecodeError("its large arguments are gone: its queue was purged, or it was set aside for 30 days")
         _log.error("task %s is left out: %s", (message.get("headers") or {}).get("id"), why)
         if self._pool.is_of_worker:
             self._pool.fail(self.Message(message, channel=self), why)
 
     def settle(self, delivery_tag: str, settled: Settled) -> None:
-        """A message was dealt with. Nothing happens if it has gone to another worker."""
+        """Acknowledge or requeue a delivered message. Do nothing if it has been reassigned to another worker."""
         if (boxed := self._from_boxes.pop(delivery_tag, None)) is not None:
             if settled is not Settled.DONE:
                 boxed[0].requeue(boxed[1])
@@ -490,7 +513,7 @@ class CopycatChannel(virtual.Channel):
         self._release(Consumer.requeue_delivered)
 
     def _release(self, release: Callable[[Consumer], object]) -> None:
-        """Call a function that returns messages to their queues, and wait until others can get them.
+        """Call `release` to return messages to their queues, and wait until other consumers can receive them.
 
         A worker does not wait, because its event loop has other tasks to serve.
         """
@@ -498,11 +521,14 @@ class CopycatChannel(virtual.Channel):
             return
         self._loop.tell(lambda: release(consumer))
         if not self._pool.is_of_worker:
-            with suppress(CopycatError):  # the Copycat is closed, and has returned them
+            with suppress(CopycatError):  # closing the Copycat instance has already requeued them
                 self._loop.wait(consumer.wait_for_returns, self._transport.place.seconds or PARTING_SECONDS)
 
     def close(self) -> None:
-        """Return what was not acknowledged. A child process closes what it inherited, and its parent goes on."""
+        """Close the channel, and requeue its unacknowledged messages.
+
+        In a forked child this does nothing, so that the parent can continue to use the channel.
+        """
         if self._loop.is_inherited:
             return
         try:
@@ -511,12 +537,12 @@ class CopycatChannel(virtual.Channel):
             self._from_boxes.clear()
             if (consumer := self._consumer) is not None:
                 self._consumer = None
-                with suppress(CopycatError):  # it was closed first, and has returned all that
+                with suppress(CopycatError):  # closing the Copycat instance has already requeued the messages
                     self._loop.wait(consumer.close)
 
 
 class CopycatTransport(virtual.Transport):
-    """A connection of kombu."""
+    """The kombu transport for `copycat://` broker URLs. Each kombu connection has its own instance."""
 
     Channel = CopycatChannel
     can_parse_url = True
@@ -540,48 +566,50 @@ class CopycatTransport(virtual.Transport):
         self.fail_fast_place = Location(client.hostname, how, setting=SETTING, patience=patience)
         self.workplace = Location(client.hostname, how, setting=SETTING)  # its calls wait through a restart
         self.declared: dict[str, Declaration] = {}  # by queue
-        self.transient: set[str] = set()  # those that go with their last reader
+        self.transient: set[str] = set()  # queues that are deleted when their last consumer leaves
         self._arrived: Mailbox[Arrived | CopycatError] = Mailbox()
-        self._bell: tuple[int, int] | None = None  # a pipe
+        self._bell: tuple[int, int] | None = None  # the read and write descriptors
 
     @property
     def place(self) -> Location:
-        """The location for the calls of this process: they fail fast unless it is a worker or a beat."""
+        """The location that this process should use. Its calls fail fast unless the process is a worker or a beat."""
         return self.workplace if is_worker_or_beat() else self.fail_fast_place
 
     def establish_connection(self) -> Any:
-        """Connect. With a list of URLs, a worker waits through an outage only at the last, so that it tries all."""
+        """Connect to the broker. With a list of failover URLs, all but the last fail fast, so that each is tried."""
         if self.client.hostname.removeprefix(SCHEME) in self.client.alt[:-1]:
             _ = self.fail_fast_place.loop
         return super().establish_connection()
 
     def driver_version(self) -> str:
-        """The version of Copycat."""
+        """Return the version of Copycat."""
         return __version__
 
     def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:
-        """The URL as it was given, for logs: there is no password in it."""
+        """Return the URL unchanged, for logging. Copycat URLs contain no password to mask."""
         return uri
 
-    # -- what arrives, on any thread -----------------------------------------------------------------------------------
+    # -- receiving, on any thread
+    # ----------------------------------------------------------------------------------------
 
     def arrive(self, arrived: Arrived) -> None:
-        """A message has come for a consumer."""
+        """Queue a received message for delivery on the worker's thread, and wake that thread."""
         self._arrived.put(arrived)
         self.ring()
 
     def fail(self, error: CopycatError) -> None:
-        """A consumer has ended."""
+        """Queue the error that stopped a consumer, so that it is raised on the worker's thread."""
         self._arrived.put(error)
         self.ring()
 
     def ring(self) -> None:
-        """Wake the event loop of kombu, if there is one."""
+        """Wake kombu's event loop, if this transport is registered with one."""
         if (bell := self._bell) is not None:
-            with suppress(BlockingIOError, OSError):  # it rings already, or the connection is closed
+            with suppress(BlockingIOError, OSError):  # the pipe is full, or the connection is closed
                 os.write(bell[1], b"!")
 
-    # -- and is delivered, on the worker's -----------------------------------------------------------------------------
+    # -- delivering, on the worker's thread
+    # ------------------------------------------------------------------------------
 
     def drain_events(self, connection: Any, timeout: float | None = None) -> None:
         """Wait for a message, and deliver it."""
@@ -591,7 +619,7 @@ class CopycatTransport(virtual.Transport):
             try:
                 arrived = self._arrived.get(timeout=None if deadline is None else max(0.0, deadline - monotonic()))
             except Empty:
-                raise socket.timeout from None  # noqa: UP041  # as kombu has it
+                raise socket.timeout from None  # noqa: UP041  # the exception that kombu expects
             if self._hand_over(arrived):
                 return
 
@@ -607,17 +635,20 @@ class CopycatTransport(virtual.Transport):
         return bool(channel.deliver(*rest))
 
     def register_with_event_loop(self, connection: Any, loop: Any) -> None:
-        """Deliver what arrives from now on on this loop of kombu's."""
+        """Register with kombu's event loop, which delivers received messages from now on."""
         if self._bell is None:
             self._bell = os.pipe()
             for end in self._bell:
                 os.set_blocking(end, False)
         loop.add_reader(self._bell[0], self._on_bell)
-        self.ring()  # for what has arrived already
+        self.ring()  # for messages that have already arrived
 
     def _on_bell(self) -> None:
-        """Deliver one message. Celery acknowledges a task in the next turn of its loop, and some pools have done it by
-        now: were all delivered at once, those of a worker that is killed meanwhile would all be done again."""
+        """Deliver one message, and schedule another wake-up if more are waiting.
+
+        Celery acknowledges a task in the next iteration of its event loop, and some pools run the task during delivery.
+        If all messages were delivered at once and the worker were killed, all those tasks would run again.
+        """
         if self._bell is not None:
             with suppress(BlockingIOError):
                 os.read(self._bell[0], 65536)
@@ -639,7 +670,11 @@ class CopycatTransport(virtual.Transport):
 
 @cache
 def _tell_of_prefix(prefix: str) -> None:
-    """Warn once in each process. It cannot become the namespace: tasks that wait without one would never be done."""
+    """Warn, once per process, that `global_keyprefix` is not supported.
+
+    The prefix cannot simply become the namespace, because tasks that are already queued outside that namespace would
+    never run.
+    """
     _log.warning(
         "global_keyprefix does not keep the tasks of applications apart in Copycat: in broker_transport_options, write "
         '"open": {"namespace": "%s"}',
@@ -648,10 +683,10 @@ def _tell_of_prefix(prefix: str) -> None:
 
 
 def _keep_urls_whole(client: Any) -> None:
-    """Take the scheme off the URLs of a list, and put it back on the one in use.
+    """Stop kombu from parsing failover URLs, by removing the scheme from the list and restoring it on the current URL.
 
-    When kombu switches to the next one, it takes a URL apart, and fails at several servers. A name without a scheme it
-    leaves as it is, and uses the transport of the first.
+    When kombu fails over, it parses the next URL, which fails if the URL names several servers. It leaves a name
+    without a scheme unchanged, and keeps using the transport of the first URL.
     """
     client.hostname = SCHEME + (client.hostname or "").removeprefix(SCHEME)
     if any(url.startswith(SCHEME) for url in client.alt):
@@ -662,4 +697,4 @@ def _keep_urls_whole(client: Any) -> None:
             )
         client.alt = [url.removeprefix(SCHEME) for url in client.alt]
         client.cycle = client.failover_strategy(client.alt)
-        next(client.cycle)  # which is in use
+        next(client.cycle)  # skip the URL that is in use

@@ -1,7 +1,7 @@
 """The command `celery copycat`.
 
 kombu has no entry point for transports, but `celery` loads the entry points of its commands when it starts. Loading
-this one imports `copycat.celery`, which makes `copycat://` known to all the others.
+this command imports `copycat.celery`, which registers `copycat://` for all other commands too.
 """
 
 from typing import Any

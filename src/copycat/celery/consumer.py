@@ -1,12 +1,13 @@
-"""The consumer of one channel of a worker: it holds messages of some queues, up to a limit, until each is settled.
+"""The consumer of a kombu channel, which reserves messages up to a prefetch limit until they are acknowledged.
 
-A message that is held is an item of a DistributedQueue that was taken. So it returns to its place, for another worker,
-at the moment when this process dies.
+A reserved message is an item that was taken from a DistributedQueue. It returns to its position in the queue, for
+another worker, as soon as this process dies.
 
-What a worker has done and not acknowledged yet would be done again after its death. So a message is handed over to it
-only when there is room in its pool, and one that is done has its place there until that is stored.
+A task that has run but is not yet acknowledged runs again if its worker dies. To limit such repeats, a message is
+dispatched to the worker only when its pool has capacity, and a finished task counts against that capacity until its
+acknowledgement is stored.
 
-A worker of an earlier release cannot read the item of a large message, and leaves it to others.
+A worker of an earlier release cannot read the queue item of a large message, and leaves it to other workers.
 """
 
 import enum
@@ -41,37 +42,46 @@ _log = logging.getLogger(__name__)
 ClearUp = Callable[[], Awaitable[None]]
 
 UNLIMITED: Final = 64
-"""Messages that a worker without a prefetch limit holds at once."""
+"""The number of messages that a worker reserves at once if it has no prefetch limit."""
 PARTING_SECONDS: Final = 5.0
-"""So long closing waits until the cluster knows what was done; else that would be done again."""
+"""How long closing waits for acknowledgements to be stored. Tasks whose acknowledgement is lost run again."""
 ASIDE_SECONDS: Final = 3.0
-"""How often a worker looks for messages that were set aside."""
+"""The interval at which a worker checks for dead-lettered messages."""
 TAKEN_SECONDS: Final = 30 * 86400.0
-"""So long a large body is kept after a worker took it last: it may be set aside, or its worker killed before it has
-removed it."""
+"""How long a large message body is kept after a worker last took the message.
+
+The message may be dead-lettered, or its worker may be killed before it removes the body.
+"""
 PARALLEL: Final = 2
-"""Tasks of each process or thread of a pool that has several: it does one while the end of another is stored."""
+"""The number of tasks that are dispatched per process or thread, if the pool has more than one.
+
+With two, a process can run one task while the acknowledgement of the previous task is being stored.
+"""
 
 
 class Settled(enum.Enum):
-    """The end of a message: done, returned or dropped."""
+    """The outcome of a reserved message: it is either removed from its queue or requeued."""
 
     DONE = enum.auto()
-    REFUSED = enum.auto()  # it returns to its place, and that was an attempt
-    RETURNED = enum.auto()  # likewise, as if it had never been taken
+    REFUSED = enum.auto()  # requeued, and the delivery counts as an attempt
+    RETURNED = enum.auto()  # requeued, as if it had never been taken
 
 
 class Consumer:
-    """Lives on the loop of the Copycat whose queues it consumes.
+    """Takes messages from distributed queues for one kombu channel, and holds each until it is acknowledged.
+
+    It runs on Copycat's event loop.
 
     Args:
-        arrive: called with the name of a queue and a message, as each arrives.
-        fail: called with what ends the consuming.
-        attempts: how often a message is delivered before it is set aside.
-        room: for how many there is room where they arrive, counting those that are done until that is stored.
-        is_first: whether no other worker has told of what was set aside, by its path and id.
-        parts: finds those of the queue at a path, if it has any.
-        lose: called, on a thread, with a message whose body has gone.
+        on_message: Called with the queue name and the message, for each message that is dispatched.
+        on_error: Called with an error that stops the consumer.
+        attempts: How many times a message is delivered before it is dead-lettered.
+        get_capacity: Returns how many messages may be dispatched at once, including finished messages whose
+            acknowledgement is not stored yet.
+        claim_report: Takes the queue path and id of a dead-lettered message, and returns whether this worker is the
+            first to report it.
+        get_parts: Returns the store of large bodies for the queue at a path, or None if there is none.
+        on_lost_body: Called in a thread with a message whose large body is no longer stored.
     """
 
     def __init__(
@@ -95,33 +105,33 @@ class Consumer:
         self._order: Any = None  # a cycle of `kombu.utils.scheduling`, of the names
         self._waiting: set[Task[Any] | None] = set()  # tasks that wait for a message
         self._held: dict[str, tuple[Future[Settled], Task[Any]]] = {}  # by delivery tag, with the task that holds it
-        self._undelivered: dict[str, str] = {}  # the queues of held messages that the application has not seen, by tag
-        self._returning: set[Task[Any]] = set()  # tasks that put their message back
-        self._next: dict[Task[Any] | None, tuple[str, Message]] = {}  # held and not handed over yet, and its queue
-        self._begun: set[Task[Any] | None] = set()  # handed over, and not known to the cluster to be done
-        self._pauses = Backoff(1.0)  # after the servers have refused
+        self._undelivered: dict[str, str] = {}  # queue name by tag, for messages that the application has not seen
+        self._returning: set[Task[Any]] = set()
+        # The queue name and message of each task whose message is held but not yet dispatched.
+        self._next: dict[Task[Any] | None, tuple[str, Message]] = {}
+        self._begun: set[Task[Any] | None] = set()  # tasks whose message is dispatched, until its outcome is stored
+        self._pauses = Backoff(1.0)  # used after the servers refuse a request
         self._is_first = is_first
         self._parts = parts
         self._lose = lose
-        self._in_order = Lock()  # no message overtakes one whose body is being read
+        self._in_order = Lock()  # keeps messages from overtaking one whose large body is being read
         self._is_watching = False
         self._watching = TaskOwner("messages set aside")
         self._tasks = TaskOwner("messages")  # one for each message that is waited for, held or settled
 
     def set_limit(self, limit: int) -> None:
-        """Hold up to `limit` messages. With 0 there is no limit, and each `request` takes one message."""
+        """Set the prefetch limit. With 0 there is no limit, and each `request_messages` call takes one message."""
         self._limit = limit
         self._fill()
-        self._hand_over()  # the room changes with the limit
+        self._hand_over()  # the pool's capacity changes with the limit
 
     def consume(self, name: str, queues: Sequence[Queue], order: Any) -> None:
-        """Add a queue. The consumer takes no messages until the next `request`.
-
-        Args: name: The name of the queue.
+        """Add a queue to consume from. No messages are taken until the next `request_messages` call.
 
         Args:
-            queues: Its priority levels, the most urgent first.
-            order: A cycle of `kombu.utils.scheduling`, which decides from which queue to take next.
+            name: The name of the queue.
+            queues: Its priority levels, highest priority first.
+            order: A cycle from `kombu.utils.scheduling`, which decides from which queue to take next.
         """
         self._queues[name] = queues
         self._order = order
@@ -129,17 +139,20 @@ class Consumer:
         self._begin_again()
 
     def request(self) -> None:
-        """Take messages up to the limit, or one message if there is no limit."""
+        """Start taking messages up to the prefetch limit, or take one message if there is no limit."""
         self._is_requested = True
         self._fill()
 
     def claim(self, tag: str) -> bool:
-        """Mark a message as delivered. Return False if it was returned or lost before. Any thread may call this."""
+        """Mark a message as delivered. Return False if it was already requeued or lost. Any thread may call this."""
         return self._undelivered.pop(tag, None) is not None
 
     def watch(self, tell: Callable[[str, Message, int], object]) -> None:
-        """Have `tell` called, on a thread, with what was set aside: its path, the message, and its attempts. Of all
-        workers, one does that."""
+        """Start polling for dead-lettered messages. Only one of all workers reports each message.
+
+        Args:
+            report: Called in a thread with the queue path, the message, and its number of delivery attempts.
+        """
         if not self._is_watching:
             self._is_watching = True
             self._watching.start(self._look_aside(tell))
@@ -161,7 +174,7 @@ class Consumer:
                     _log.info("what was set aside is looked for again: %s", error)
 
     def cancel(self, name: str) -> None:
-        """Take no more messages of a queue. What was delivered stays held."""
+        """Stop consuming a queue, and requeue its undelivered messages. Delivered messages stay reserved."""
         if self._queues.pop(name, None) is not None:
             self._begin_again()
         self._next = {task: lined_up for task, lined_up in self._next.items() if lined_up[0] != name}
@@ -170,27 +183,27 @@ class Consumer:
                 self.settle(tag, Settled.RETURNED)
 
     def settle(self, tag: str, settled: Settled) -> None:
-        """A message was dealt with. Nothing happens if it is held no longer."""
+        """Acknowledge or requeue a reserved message. Do nothing if the message is no longer reserved."""
         outcome, task = self._held.pop(tag, (None, None))
         if outcome is not None and task is not None and not outcome.done():
             outcome.set_result(settled)
             if settled is not Settled.DONE:
                 self._returning.add(task)
                 task.add_done_callback(self._returning.discard)
-            self._fill()  # in the same turn, so that both are sent together
+            self._fill()  # in the same iteration, so that both commands are sent together
 
     def requeue_delivered(self) -> None:
-        """Return all messages that were delivered and are not settled."""
+        """Requeue all messages that were delivered but not yet acknowledged."""
         for tag in [tag for tag in self._held if tag not in self._undelivered]:
             self.settle(tag, Settled.REFUSED)
 
     async def wait_for_returns(self, seconds: float) -> None:
-        """Wait until the returned messages are back in their queues, for at most `seconds`."""
+        """Wait at most `seconds` until all requeued messages are back in their queues."""
         if self._returning:
             await wait(self._returning, timeout=seconds)
 
     async def get(self, queue: Queue) -> Message | None:
-        """A message that is there now, which is held then; or None."""
+        """Reserve and return the next message of `queue` without waiting, or return None if the queue is empty."""
         arrived: Future[Message | None] = get_running_loop().create_future()
 
         async def hold() -> None:
@@ -211,7 +224,7 @@ class Consumer:
         return await arrived
 
     async def close(self) -> None:
-        """Return what was not dealt with, and wait until all that is known to the cluster."""
+        """Requeue all unacknowledged messages, and wait until the cluster has stored every outcome."""
         self._queues.clear()
         self._next.clear()
         self._begin_again()
@@ -224,7 +237,7 @@ class Consumer:
     # -- holding -------------------------------------------------------------------------------------------------------
 
     def _begin_again(self) -> None:
-        """Wait for messages of other queues than before."""
+        """Cancel the tasks that wait for a message, and start new tasks, because the set of queues has changed."""
         for task in self._waiting:
             if task is not None:
                 task.cancel()
@@ -245,7 +258,7 @@ class Consumer:
         return not self._waiting and not self._undelivered
 
     async def _take(self, queues: dict[str, Sequence[Queue]]) -> None:
-        """Wait for a message, and hold it. It comes from the first of these queues that has one."""
+        """Wait for a message from the first non-empty queue in `queues`, and hold it until it is settled."""
         found = {queue.path: (name, queue) for name, levels in queues.items() for queue in levels}
         job: HeldItem[Item] | None = None
         done: ClearUp | None = None
@@ -255,7 +268,7 @@ class Consumer:
                 name, queue = found[job.path]
                 self._order.rotate(name)
                 ending = await self._hold(queue, job, name, partial(self._line_up, name))
-            done = ending  # unless it was lost
+            done = ending  # not reached if the reservation was lost
         except (LostError, SessionExpiredError) as error:
             _log.warning("a message of %s goes to another worker: %s", ", ".join(queues), error)
         except RetryableError as error:
@@ -279,7 +292,7 @@ class Consumer:
             await done()
 
     def _line_up(self, name: str, message: Message) -> None:
-        """Hand over a message as soon as there is room."""
+        """Queue a reserved message, to be dispatched as soon as the worker's pool has capacity."""
         if not self._limit:
             self._is_requested = False
         self._next[current_task()] = name, message
@@ -297,9 +310,13 @@ class Consumer:
     async def _hold(
         self, queue: Queue, job: HeldItem[Item], name: str | None, arrive: Callable[[Message], object]
     ) -> ClearUp | None:
-        """Hold a message until it is settled, or lost. Returns what is left to do when its scope has ended.
+        """Hold a reserved message until it is acknowledged, requeued or lost.
 
-        `name` is that of the consumed queue, or None if `arrive` delivers the message at once.
+        Args:
+            name: The name of the consumed queue, or None if `on_message` delivers the message immediately.
+
+        Returns:
+            A callback that removes the message's large body, to run after the item is released, or None.
         """
         item = job.item
         tag = f"{job.path}/{job.token}"
@@ -318,7 +335,7 @@ class Consumer:
                 return partial(self._clear_up, queue, item[0], session_id)
             message["properties"]["delivery_tag"] = tag
             message["properties"]["delivery_info"]["redelivered"] = job.attempt > 1
-            if not held.done():  # as it is when this was cancelled or closed meanwhile
+            if not held.done():  # it is done if the consumer was cancelled or closed in the meantime
                 arrive(message)
             settled = await held
         finally:
@@ -332,7 +349,7 @@ class Consumer:
     # -- large bodies --------------------------------------------------------------------------------------------------
 
     async def _whole(self, path: str, item: Item) -> Message:
-        """The message of an item, with its body; that is None if it has gone."""
+        """Return the message in a queue item, and load its body if that is stored in parts. A lost body is None."""
         if not isinstance(item, tuple):
             return item
         name, message = item
@@ -342,12 +359,15 @@ class Consumer:
         return {**message, "body": await parts.read(name)}
 
     async def _keep(self, parts: Parts, name: str) -> None:
-        with suppress(CopycatError):  # servers without room refuse that, and workers are what makes room
+        # Full servers refuse this command. Continue anyway, because running tasks is what frees space.
+        with suppress(CopycatError):
             await parts.keep(name, TAKEN_SECONDS)
 
     async def _clear_up(self, queue: Queue, name: str, session_id: int) -> None:
-        """Remove the large body of a message that is done, unless the cluster may not know that. It does when it has
-        answered a later call of the same session."""
+        """Remove the large body of a finished message, but only if the acknowledgement was certainly stored.
+
+        That is certain once the cluster has responded to a later call in the same session.
+        """
         with suppress(ClosedError, *TROUBLE):
             parts = await self._parts(queue.path)
             if parts is not None and queue.session.session_id == session_id:
@@ -355,25 +375,27 @@ class Consumer:
 
 
 class Pool:
-    """The pool of the worker that gets its messages by this callback of kombu's. Other programs have none.
+    """A view of the execution pool of the Celery worker that owns a kombu message callback.
 
-    Celery puts every message that it gets into its pool, and begins the next as soon as one is done. So it gets no more
-    than there is room for, though more are fetched in advance.
+    Celery submits every message that it receives to its pool, and starts the next task as soon as one finishes. The
+    worker therefore receives only as many messages as the pool has capacity for, although more are prefetched. In a
+    program that is not a worker, the capacity is unlimited.
     """
 
     def __init__(self, callback: Any) -> None:
-        receiver = getattr(callback, "__self__", None)  # kombu's Consumer; a worker made it, and handles its errors
+        # This is kombu's Consumer. If a worker created it, the worker is its error handler.
+        receiver = getattr(callback, "__self__", None)
         owner = getattr(getattr(receiver, "on_decode_error", None), "__self__", None)
         self._worker: Any = owner if hasattr(owner, "initial_prefetch_count") else None
 
     @property
     def is_of_worker(self) -> bool:
-        """Whether it is one of Celery's."""
+        """Whether the message callback belongs to a Celery worker, rather than to another kombu consumer."""
         return self._worker is not None
 
     @property
     def queue_order_strategy(self) -> str:
-        """The default order of queues: that of `--queues` if the worker has this option, and otherwise in turn."""
+        """The default order for polling queues: "priority" if the worker has `--queues`, otherwise "round_robin"."""
         worker = self._worker
         is_ordered = False if worker is None else has_queues_option(worker.controller)
         if is_ordered is None:
@@ -382,7 +404,7 @@ class Pool:
         return "priority" if is_ordered else "round_robin"
 
     def fail(self, message: Any, why: Exception) -> None:
-        """The task of this message has failed, for those who wait for it."""
+        """Mark a message's task as failed in the result backend, so that callers who wait for it get `error`."""
         app = self._worker.app
         headers = message.headers
         task = app.tasks.get(headers.get("task"))
@@ -394,12 +416,12 @@ class Pool:
 
     @property
     def room(self) -> float:
-        """The number of tasks for which there is room, those included that are in it. Any thread may ask."""
+        """The number of tasks that the pool can accept, including those that it already has. Any thread may read it."""
         worker = self._worker
         if worker is None or not worker.initial_prefetch_count:
-            return inf  # as was asked for
+            return inf  # not a worker, or configured without a prefetch limit
         if any(tuple(worker.task_buckets.values())):
-            return inf  # some wait in the worker until their rate limit lets them begin
+            return inf  # rate-limited tasks wait in the worker without occupying the pool
         processes = worker.controller.max_concurrency or worker.pool.num_processes or 1
-        waiting = worker.qos.value - worker.initial_prefetch_count  # in the worker for their time
+        waiting = worker.qos.value - worker.initial_prefetch_count  # tasks that wait in the worker for their ETA
         return float(processes * (PARALLEL if processes > 1 else 1) + waiting)

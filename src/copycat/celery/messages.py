@@ -15,19 +15,19 @@ from copycat.util.clock import CENTURY_SECONDS
 Message = dict[str, Any]
 
 JSON_FIELDS: Final = "json_fields"
-"""The key of the headers and properties that are stored in kombu's JSON. Workers of 0.9 and earlier ignore it."""
+"""The message key for headers and properties that only kombu's JSON can encode. Workers up to 0.9 ignore it."""
 DELAY_SECONDS_MAX: Final = CENTURY_SECONDS / 2
-"""The longest delay. It leaves room for a time to live, which must be longer."""
+"""The longest delay of a message. It is below the maximum TTL, because a message's TTL must exceed its delay."""
 TTL_SECONDS_MIN: Final = 0.002
 
 _SCALARS: Final = frozenset({int, float, bool, bytes, type(None)})
 
 
 def to_stored(message: Message, serializer: Serializer) -> Message:
-    """Return a copy of a message that the serializer accepts.
+    """Return a copy of a kombu message in a form that Copycat's serializer accepts.
 
     Raises:
-        TypeError: Neither the serializer nor kombu's JSON accepts a header. The Redis transport raises the same.
+        TypeError: If neither the serializer nor kombu's JSON accepts a header. The Redis transport raises the same.
     """
     stored = dict(message)
     as_json: dict[str, dict[Any, Any]] = {}
@@ -52,7 +52,7 @@ def to_stored(message: Message, serializer: Serializer) -> Message:
 
 
 def _is_plain(value: Any) -> bool:
-    """Return True only for values that need no conversion. This is the fast path of `to_stored`."""
+    """Return True if a value can certainly be stored without conversion. This is the fast path of `to_stored`."""
     kind = type(value)
     if kind is str:
         return bool(value.isascii())
@@ -64,7 +64,7 @@ def _is_plain(value: Any) -> bool:
 
 
 class ReceivedMessage(virtual.Message):
-    """A message as an application receives it, made from the result of `to_stored`."""
+    """A kombu message that is rebuilt from the stored form that `to_stored` produces."""
 
     def __init__(self, payload: Message, channel: Any = None, **options: Any) -> None:
         if JSON_FIELDS in payload:
@@ -75,7 +75,7 @@ class ReceivedMessage(virtual.Message):
 
 
 def delay_of(message: Message) -> float:
-    """Return the seconds until a task is due. A header `eta` that Celery did not write is no delay."""
+    """Return the seconds until a task's `eta`, or 0 if that header is missing or is not in Celery's format."""
     if eta := message["headers"].get("eta"):
         with suppress(TypeError, ValueError):
             due = datetime.fromisoformat(eta)
@@ -87,14 +87,13 @@ def delay_of(message: Message) -> float:
 def ttl_of(message: Message, queue_ttl: float | None, delay: float) -> float | None:
     """Return the seconds for which a queue keeps a message, or None for no limit.
 
-    Args: message: The message, which may have an `expiration`.
-
     Args:
-        queue_ttl: The `message_ttl` of its queue.
-        delay: The delay of the message. Its lifetime begins when that is over.
+        message: The message, which may have an `expiration` property.
+        queue_ttl: The `message_ttl` of the queue.
+        delay: The seconds until the message is due. Its lifetime starts after this delay.
     """
     limits = [] if queue_ttl is None else [queue_ttl]
-    # A task with `expires` stays, so that a worker revokes it and its callers learn of that.
+    # Keep a task that has `expires`, so that a worker revokes it and its callers are notified.
     if (expiration := message["properties"].get("expiration")) and not message["headers"].get("expires"):
         limits.append(float(expiration) / 1000)
     return stored_ttl(delay + max(min(limits), TTL_SECONDS_MIN)) if limits else None

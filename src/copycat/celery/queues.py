@@ -1,7 +1,7 @@
 """The resources that store the messages of Celery's queues.
 
-A queue is one `DistributedQueue` for each priority level. A body that is too large for one command is stored in the
-`Parts` of that level, and the item is a pair: the name of the parts, and the rest of the message.
+A Celery queue consists of one `DistributedQueue` for each priority level. A body that is too large for one command is
+stored separately through `Parts`. The queue item is then a pair: the name of the parts, and the rest of the message.
 """
 
 from asyncio import gather
@@ -18,20 +18,20 @@ from copycat.errors import NotYetSupportedError, TooLargeError, UnknownResourceE
 from copycat.plugins import Location, Loop, Parts, stored_key
 
 Item = Message | tuple[str, Message]
-Queue = DistributedQueue[Item]  # whose calls are awaited on the loop of the Copycat
+Queue = DistributedQueue[Item]  # its calls are awaited on Copycat's event loop
 PartMap = DistributedMap[str, bytes]
 T = TypeVar("T")
 
 PARTS: Final = "celery/parts"
 
 LEVELS_MAX: Final = 4
-"""The most priority levels of a queue. A worker asks each level for messages."""
+"""The maximum number of priority levels of a queue. It is small because a worker must poll every level."""
 UNCONFIRMED_SECONDS: Final = 30.0
-"""The timeout for storing a message whose sender does not wait."""
+"""The timeout for storing a message in the background when the sender does not wait for confirmation."""
 UNCONFIRMED_BYTES_MAX: Final = 128 << 10
-"""The sender of a longer body always waits: it may need parts, or be too large."""
+"""The largest body that is sent without waiting for confirmation. A larger body may need splitting, or be refused."""
 DEDUPLICATION_SECONDS: Final = 60.0
-"""For this long after a message is done, its queue ignores a copy that kombu sends because it got no response."""
+"""How long a queue remembers a finished message's id, to ignore a duplicate that kombu resends after a timeout."""
 
 
 class Declaration(NamedTuple):
@@ -47,17 +47,18 @@ class Declaration(NamedTuple):
 
 
 def parts_path(path: str) -> str:
-    """Return the path of the map with the large values of the resource at `path`."""
+    """Return the path of the map that stores the parts of large values for the resource at `path`."""
     return PARTS + path.removeprefix("celery")
 
 
 class Queues:
-    """The stored queues, as one connection uses them. Any thread may call the methods that are not coroutines.
+    """One connection's access to the Celery queues that are stored in the cluster.
 
-    Args: place: Returns the location, with the timeouts that apply to this process now.
+    Any thread may call the methods that are not coroutines.
 
     Args:
-        declared: The queues that the connection has declared. Others may have declared them with more levels.
+        get_location: Returns the location, with the timeouts that currently apply to this process.
+        declared: The queues that the connection has declared. Other connections may have declared more priority levels.
     """
 
     def __init__(self, place: Callable[[], Location], declared: dict[str, Declaration]) -> None:
@@ -76,11 +77,10 @@ class Queues:
         return stored_key(parts_path(path), self._path_bytes_max)
 
     def paths(self, queue: str, *, at_least: int = 0) -> list[str]:
-        """Return the paths of the levels of a queue that exist, the most urgent first.
-
-        Args: queue: The name of the queue.
+        """Return the resource paths of a queue's existing priority levels, highest priority first.
 
         Args:
+            queue: The name of the queue.
             at_least: The number of levels, from the lowest, to include even if they do not exist.
         """
         paths = [self._path(queue, level) for level in range(LEVELS_MAX)]
@@ -93,7 +93,7 @@ class Queues:
         return [path for path, exists in zip(paths, found, strict=True) if exists][::-1]
 
     def paths_to_consume(self, queue: str) -> list[str]:
-        """Return the paths of the levels that exist or that this connection has declared, the most urgent first."""
+        """Return the paths of a queue's existing or declared priority levels, highest priority first."""
         return self.paths(queue, at_least=self._declared.get(queue, Declaration()).levels)
 
     def call(self, path: str, function: Callable[[Any], T], resource: Any = Queue) -> T:
@@ -110,15 +110,14 @@ class Queues:
     def put(self, queue: str, message: Message, *, delay: float, confirm: bool) -> None:
         """Store a message. As in RabbitMQ, a higher priority is more urgent.
 
-        Args: queue: The name of the queue.
+        Args:
+            queue: The name of the queue.
+            message: A result of `to_stored`.
+            delay: The seconds that must pass before a worker can receive the message.
+            confirm: Whether to wait until the message is on disk.
 
         Raises:
-            TooLargeError: The body or the headers are too large.
-
-        Args:
-            message: A result of `to_stored`.
-            delay: The seconds before which no worker gets it.
-            confirm: Whether to wait until it is on disk.
+            TooLargeError: If the body or the headers are too large.
         """
         declared = self._declared.get(queue) or Declaration()
         priority = min(priority_of(message), declared.max_priority)
@@ -134,7 +133,10 @@ class Queues:
             self._store(path, message, **options)
 
     def _put_unconfirmed(self, queue: Queue, message: Message, options: dict[str, Any]) -> Awaitable[None]:
-        """Send a message at once, on the loop, so that no later message overtakes it."""
+        """Submit a message immediately, so that no later message overtakes it, and return an awaitable for the result.
+
+        This runs on the event loop.
+        """
         sent = queue.put(message, timeout=UNCONFIRMED_SECONDS, **options)
 
         async def confirm() -> None:
@@ -148,7 +150,7 @@ class Queues:
         return confirm()
 
     def _store(self, path: str, message: Message, **options: Any) -> None:
-        """Put a message into a queue: as it is, or with its body in parts."""
+        """Put a message into the queue at `path`. If the body is too large, store it separately in parts."""
         with suppress(TooLargeError):
             self.call(path, lambda queue: self._loop.call(queue.put, message, **options))
             return
@@ -166,16 +168,16 @@ class Queues:
     # -- whole queues --------------------------------------------------------------------------------------------------
 
     def size(self, queue: str) -> int:
-        """Count the messages that wait, and create the levels that this connection has declared."""
+        """Return the number of waiting messages in a queue. Missing declared priority levels are created."""
         paths = self.paths(queue, at_least=self._declared[queue].levels if queue in self._declared else 0)
         return sum(self.call(path, lambda found: self._loop.call(found.size)) for path in paths)
 
     def purge(self, queue: str) -> int:
-        """Remove the messages that wait, including delayed ones, and return their number."""
+        """Remove all waiting messages from a queue, including delayed messages, and return their number."""
         return sum(self.call(path, partial(self._loop.wait, self._clear)) for path in self.paths(queue))
 
     async def _clear(self, queue: Queue) -> int:
-        """Remove the messages that wait in one level, and the bodies to which no message refers any more."""
+        """Remove the waiting messages of one priority level, and the large bodies that are no longer referenced."""
         entries = await self._part_map(queue.path)
         if entries is None:
             return await queue.clear()
@@ -187,17 +189,17 @@ class Queues:
         with suppress(NotYetSupportedError):
             # An item may move from one list to the other between two queries.
             for items in (queue.waiting, queue.taken, queue.waiting):
-                remaining += await items(1000)  # the most that a queue lists
+                remaining += await items(1000)  # the maximum that a queue returns
         remaining += [dead async for dead in queue.dead()]
         for name in names - {each.item[0] for each in remaining if isinstance(each.item, tuple)}:
             await Parts(self._loop, entries).remove(name)
         return removed
 
     def delete(self, queue: str) -> None:
-        """Delete all levels of a queue, with their large bodies."""
+        """Delete all priority levels of a queue, including the stored parts of large message bodies."""
         place = self._place()
         for path in self.paths(queue):
-            # The parts go first, so that a second attempt after an error finds this level again.
+            # Delete the parts first, so that a retry after an error still finds this level.
             for each, resource in ((self._parts_path(path), PartMap), (path, Queue)):
                 place.copycat.delete(each, timeout=place.seconds or ...)
                 place.forget(each, resource)
@@ -211,6 +213,6 @@ class Queues:
             return None
 
     async def parts(self, path: str) -> Parts | None:
-        """Return the large bodies of the level at `path`, or None if it never had one."""
+        """Return the store of large bodies for the priority level at `path`, or None if none was ever stored."""
         entries = await self._part_map(path)
         return None if entries is None else Parts(self._loop, entries)

@@ -1,9 +1,9 @@
-"""Celery's results, in a map whose entries expire after `result_expires`.
+"""Celery's result backend, which stores results in a map whose entries expire after `result_expires`.
 
-The entry of a large result is a list that holds the name of its `Parts`.
+A large result is split by `Parts`, and its entry is a list that contains the name of the parts.
 
-Chords are completed by Celery's task `chord_unlock`, which polls the results of the header. A counter, as Redis has it,
-would never be complete while a worker of an earlier release runs one of these tasks.
+Chords are completed by Celery's task `chord_unlock`, which polls the results of the header. A counter, as in the Redis
+backend, would never reach its total if a worker of an earlier release ran one of the header's tasks.
 """
 
 from asyncio import Future, gather
@@ -55,7 +55,7 @@ RESULTS: Final = "celery/results"
 SETTING: Final = "result_backend"
 
 LOOK_SECONDS: Final = 5.0
-"""The longest time between two reads of a caller that waits: its listener may miss an event with a lost session."""
+"""The longest interval between reads while waiting for a result. Events can be missed if a session is lost."""
 
 OUTAGE_SECONDS: Final = 30.0
 """How long an outage may last before a caller that waits without a timeout gets the error."""
@@ -64,16 +64,19 @@ RETRY_SECONDS: Final = 0.1
 """The time between two reads during an outage."""
 
 FIRST_LOOK_SECONDS: Final = 0.1
-"""The time after which `chord_unlock` first checks a chord."""
+"""The delay before Celery's `chord_unlock` task first checks whether a chord is complete."""
 
 INTERVAL_SECONDS: Final = 0.5
-"""Celery's default for the time between two reads."""
+"""Celery's default interval between two reads of a result."""
 
 ResultMap = collections.DistributedMap[str, Any]
 T = TypeVar("T")
 
 _deadline: Final[ContextVar[float | None]] = ContextVar("deadline", default=None)
-"""When the current wait for a result ends, or None outside of one. Celery passes no timeout to the reads of a wait."""
+"""The deadline of the current wait for a result, or None if there is no wait in progress.
+
+It is a context variable because Celery does not pass the timeout to the reads that it makes while waiting.
+"""
 
 
 class Backend(KeyValueStoreBackend):
@@ -110,21 +113,25 @@ class Backend(KeyValueStoreBackend):
         return super().__reduce__(args, (kwargs or {}) | own)
 
     def as_uri(self, include_password: bool = False) -> str:
-        """The URL as it was given, for logs: there is no password in it."""
+        """Return the URL unchanged, for logging. Copycat URLs contain no password to mask."""
         return self.url or ""
 
     def exception_safe_to_retry(self, exc: Exception) -> bool:
-        """Whether another try may succeed: writing a result twice does no harm."""
+        """Whether a retry may succeed after `exc`. Retrying is safe, because writing a result twice does no harm."""
         return isinstance(exc, RetryableError | IndeterminateError | SessionError)
 
     def _ttl(self, expires: Any) -> float | None:
-        """Convert one of Celery's times to a `ttl`. None means `result_expires`, and 0 means no limit."""
+        """Convert a Celery expiry setting to a TTL in seconds. None means `result_expires`, and 0 means no expiry."""
         seconds = self.expires if expires is None else expires
         return (stored_ttl(seconds) or None) if seconds else None
 
     @property
     def _place(self) -> Location:
-        """The location for a call that stores nothing. It waits through an outage unless `socket_timeout` is set."""
+        """The location, and hence the timeouts, for calls other than storing a result.
+
+        While a caller waits for a result, calls fail fast and are retried. Otherwise they wait through an outage,
+        unless `socket_timeout` is set and the process is not a worker or beat.
+        """
         if _deadline.get() is not None:
             return self._polling  # `_read` retries until the deadline
         return self._patient if is_worker_or_beat() else self._outside_workers
@@ -158,10 +165,10 @@ class Backend(KeyValueStoreBackend):
             expires: The seconds after which the value is removed. None means `result_expires`, and 0 means never.
 
         Raises:
-            SerializationError: The value is a list, which Redis refuses too.
-            TooLargeError: The value exceeds 16 MiB.
+            SerializationError: If the value is a list, which Redis refuses too.
+            TooLargeError: If the value exceeds 16 MiB.
         """
-        if isinstance(value, list):  # it would be taken for the name of a large value
+        if isinstance(value, list):  # a list would be mistaken for a reference to a large value
             raise SerializationError(f"{SETTING} cannot store a list under {key!r}: convert it to str or bytes")
         self._put(stored_key(key), plain_value(value), self._ttl(expires))
 
@@ -179,17 +186,17 @@ class Backend(KeyValueStoreBackend):
                 loop.start(_parts(self._patient).write, value, lambda name: put([name]), ttl=ttl).get()
 
     def delete(self, key: str | bytes) -> None:
-        """Forget what is stored for a key."""
+        """Delete the value stored for a key."""
         place = self._place
         remove = partial(place.handle(RESULTS, ResultMap).remove, stored_key(key))
         place.loop.start(_replace, place.loop, remove).get()
 
     def incr(self, key: str | bytes) -> int:
-        """Add 1 to the number that is stored for a key, or to 0, and return the sum."""
+        """Increment the number stored for a key, and return the new value. A missing key counts as 0."""
         return _results(self._place).add(stored_key(key))
 
     def expire(self, key: str | bytes, value: Any) -> bool:
-        """Forget what is stored for a key after `value` seconds. 0 changes nothing. Returns whether the key exists."""
+        """Make a key expire after `value` seconds, and return whether it exists. A `value` of 0 changes nothing."""
         place = self._place
         stored = stored_key(key)
         found = _results(place).get(stored)
@@ -208,7 +215,10 @@ class Backend(KeyValueStoreBackend):
     def _store_result(
         self, task_id: str, result: Any, state: str, traceback: Any = None, request: Any = None, **options: Any
     ) -> Any:
-        """Store a result as Celery does, but that a first result is one command: a success is never replaced."""
+        """Store a task's state, unless the task has already succeeded.
+
+        This matches Celery's implementation, but needs only one command if the task has no stored state yet.
+        """
         meta = self._get_result_meta(result=result, state=state, traceback=traceback, request=request)
         meta["task_id"] = bytes_to_str(task_id)
         key = stored_key(self.get_key_for_task(task_id))
@@ -232,8 +242,9 @@ class Backend(KeyValueStoreBackend):
                 self._put(key, data, ttl)
             except TooLargeToStoreError as error:
                 if state not in EXCEPTION_STATES:
-                    raise  # Celery stores that as the end of the task
-                self._store_result(task_id, self.prepare_exception(error), state)  # of an error, it would store nothing
+                    raise  # Celery stores this error as the task's failure
+                # If storing a failure raised, Celery would store nothing, so store the size error instead.
+                self._store_result(task_id, self.prepare_exception(error), state)
         return result
 
     def _is_success(self, key: str, found: Any) -> bool:
@@ -241,27 +252,27 @@ class Backend(KeyValueStoreBackend):
         return data is not None and self.decode_result(data)["status"] == SUCCESS
 
     def apply_chord(self, header_result_args: Any, body: Any, countdown: float = 1, **options: Any) -> None:
-        """Have a task of Celery's look whether a chord is complete, and begin its body then.
+        """Start Celery's `chord_unlock` task, which runs a chord's body once all header tasks have finished.
 
-        That looks again after `result_chord_retry_interval`. Celery has it begin after a second, when short ones are
-        long complete.
+        That task polls every `result_chord_retry_interval`. Celery's default delays the first check by a second, which
+        is slow for short chords, so this method shortens the delay.
         """
         first = FIRST_LOOK_SECONDS if countdown == 1 else countdown
         super().apply_chord(header_result_args, body, countdown=first, **options)
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **options: Any) -> None:
-        """Store the result of a task in the header of a chord even with `ignore_result`: the chord waits for it."""
+        """Store the result of a chord's header task even if it has `ignore_result`, because the chord polls for it."""
         if request.id and self.get_state(request.id) not in READY_STATES:
             self.store_result(request.id, result, state, request=request)
 
     def is_cached(self, task_id: str) -> bool:
-        """Whether a result can be looked at without waiting. So the error of a chord names the task that failed."""
+        """Always return True, so that Celery reads the header's results and names the failed task in a chord error."""
         return True
 
     # -- waiting -------------------------------------------------------------------------------------------------------
 
     def wait_for_pending(self, result: Any, callback: Any = None, propagate: bool = True, **options: Any) -> Any:
-        """Wait as `AsyncResult.get` does, with the options of `wait_for`."""
+        """Wait for a result on behalf of `AsyncResult.get`. The options are passed to `wait_for`."""
         result._maybe_set_cache(self.wait_for(result.id, **options))
         return result.maybe_throw(propagate=propagate, callback=callback)
 
@@ -274,15 +285,15 @@ class Backend(KeyValueStoreBackend):
         on_interval: Any = None,
         on_message: Any = None,
     ) -> Any:
-        """Wait until a task is done, also through an outage, and return what is stored for it.
-
-        Args: on_interval: Called after each pause. Celery raises from it when an earlier task of a chain has failed.
-
-        Raises:
-            celery.exceptions.TimeoutError: The time is up. If there is an outage, the message names its cause.
+        """Wait until a task has finished, even through an outage, and return its stored metadata.
 
         Args:
+            on_interval: Called after each polling interval. Celery raises from it if an earlier task of a chain has
+                failed.
             on_message: Called with each state of the task, such as its progress.
+
+        Raises:
+            celery.exceptions.TimeoutError: If the timeout expires. During an outage, the message names its cause.
         """
         deadline = _deadline_after(timeout)
         ((_, meta),) = self._watch([task_id], self._read_one, deadline, interval, on_interval, on_message)
@@ -300,7 +311,7 @@ class Backend(KeyValueStoreBackend):
         on_message: Any = None,
         on_interval: Any = None,
     ) -> Iterator[tuple[str, Any]]:
-        """Yield the id and the result of each member of a group, which keeps its result from then on."""
+        """Yield the id and result of each task in a group as it finishes, and cache the result in its `AsyncResult`."""
         self._ensure_not_eager()
         waiting: dict[str, list[Any]] = {}
         for member in result.results:
@@ -329,7 +340,7 @@ class Backend(KeyValueStoreBackend):
         """Yield the ids and results of several tasks as they arrive, and pass each result to `on_message`.
 
         Raises:
-            celery.exceptions.TimeoutError: The time is up. If there is an outage, the message names its cause.
+            celery.exceptions.TimeoutError: If the timeout expires. During an outage, the message names its cause.
         """
         read = partial(self._read_many, READY_STATES)
         deadline = _deadline_after(timeout)
@@ -364,7 +375,7 @@ class Backend(KeyValueStoreBackend):
         max_iterations: int | None = None,
         final_states: Any = READY_STATES,
     ) -> Iterator[tuple[str, Any]]:
-        """Yield each task when it reaches one of `final_states`. `read` returns the current states of tasks."""
+        """Yield each task's id and metadata when it reaches one of `final_states`. `read` fetches task states."""
         missing = dict.fromkeys(task_ids)
         pause = min(INTERVAL_SECONDS if interval is None else interval, LOOK_SECONDS)
         iterations = 0
@@ -391,7 +402,7 @@ class Backend(KeyValueStoreBackend):
 
 
 class TaskProgress:
-    """Listens to the tasks for which a caller waits, and passes their states to `on_message` on the caller's thread."""
+    """Listens for state changes of awaited tasks, and passes the states to `on_message` on the caller's thread."""
 
     def __init__(self, backend: Backend, on_message: Any) -> None:
         self._backend = backend
@@ -403,10 +414,13 @@ class TaskProgress:
         self._reported: dict[str, str] = {}
 
     def listen(self, place: Location, missing: list[str]) -> bool:
-        """Listen to the missing tasks if no listener is left for them. Returns whether listeners were registered.
+        """Register listeners for the unfinished tasks in `missing`, unless one of those tasks already has a listener.
 
-        Each listener costs commands, and tasks that began together often end together. Without `on_message`, this
-        therefore listens only to the first task. If the cluster refuses, the caller relies on polling.
+        Each listener costs commands, and tasks that started together often finish together. Without `on_message`, only
+        the first task therefore gets a listener. If the cluster refuses, the caller relies on polling.
+
+        Returns:
+            Whether registration was attempted, in which case the caller must read the states again.
         """
         if not set(self._task_ids).isdisjoint(missing):
             return False
@@ -434,18 +448,18 @@ class TaskProgress:
         return True
 
     def _hear(self, task_id: str, change: collections.MapChange[str, Any]) -> None:
-        """Note that a state was stored. Called on the loop."""
-        if self._on_message is not None and not isinstance(change.new, list):  # the next read finds a large one
+        """Record a task's new state, and wake the waiting caller. This runs on the event loop."""
+        if self._on_message is not None and not isinstance(change.new, list):  # the next read fetches a large state
             self._events.append((task_id, change.new))
         self._changed.set()
 
     def wait(self, seconds: float) -> None:
-        """Wait until a state is stored, but at most for `seconds`."""
+        """Wait until a watched task changes its state, or until `seconds` have passed."""
         self._changed.wait(seconds)
         self._changed.clear()
 
     def report(self, current: dict[str, Any], final_states: Any) -> None:
-        """Call `on_message` with the states that the tasks had since the last call, and with their current states."""
+        """Call `on_message` with every new task state since the last call, including the states in `current`."""
         if self._on_message is None:
             return
         events = [self._events.popleft() for _ in range(len(self._events))]
@@ -476,7 +490,7 @@ def _waiting_until(deadline: float) -> Iterator[None]:
 
 
 def _read(read: Callable[[], T]) -> T:
-    """Call `read`. During a wait for a result, repeat it through an outage until the deadline."""
+    """Return the result of `read`. While a caller waits for a task, retry through an outage until its deadline."""
     deadline = _deadline.get()
     if deadline is None:
         return read()
@@ -494,9 +508,10 @@ def _read(read: Callable[[], T]) -> T:
 
 
 def _check_parents(result: Any) -> None:
-    """Raise the error of an earlier task of a chain, as Celery does, but leave an outage to the wait that follows.
+    """Raise the error of an earlier task in a chain, as Celery does, but ignore an outage before the wait starts.
 
     `AsyncResult.get` calls this once before it passes its timeout to the backend, and then repeatedly during the wait.
+    The wait handles an outage within that timeout.
     """
     if _deadline.get() is not None:
         AsyncResult._maybe_reraise_parent_error(result)
@@ -518,7 +533,7 @@ def _parts(place: Location) -> Parts:
 
 
 def _whole(place: Location, key: str, found: Any) -> Any:
-    """Return the value of which `found` was read from the entry of `key`."""
+    """Return the value of the entry `found`, which was read from `key`. A large value is reassembled from parts."""
     while isinstance(found, list):
         if (value := place.loop.wait(_parts(place).read, found[0])) is not None:
             return value
@@ -529,9 +544,10 @@ def _whole(place: Location, key: str, found: Any) -> Any:
 
 
 async def _replace(loop: Loop, command: Callable[[], Future[Any]]) -> None:
-    """Run a command that returns the previous value of an entry, and remove the parts of that value.
+    """Run a command that overwrites or removes an entry, and then remove the parts of the entry's previous value.
 
-    Exactly one command gets each value as its result, so concurrent writers leave no parts behind.
+    The command returns the previous value. Each value is returned to exactly one command, so concurrent writers leave
+    no parts behind.
     """
     try:
         await _remove_parts_of(loop, command())
@@ -548,7 +564,7 @@ async def _remove_parts_of(loop: Loop, previous: Awaitable[Any]) -> None:
 
 
 async def _remove_parts(loop: Loop, name: str) -> None:
-    """Remove a large value. After an outage this continues in the background, because the command has succeeded."""
+    """Remove the parts of a replaced result. During an outage, retry in the background instead of failing the write."""
     try:
         entries = await loop.copycat.get(parts_path(RESULTS), PartMap)
     except TROUBLE:

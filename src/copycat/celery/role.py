@@ -1,4 +1,4 @@
-"""The role of this process: a worker or a beat waits through an outage, and any other program fails fast."""
+"""Detects whether this process is a Celery worker or beat. Those wait through outages; other programs fail fast."""
 
 from typing import Any, Final
 from weakref import WeakKeyDictionary
@@ -7,7 +7,7 @@ from celery import signals
 from celery.bootsteps import TERMINATE
 
 _roles: set[str] = set()
-"""The roles that last as long as the process."""
+"""The Celery roles ("worker" or "beat") that this process keeps until it exits."""
 
 _workers: Final[WeakKeyDictionary[Any, bool | None]] = WeakKeyDictionary()
 """The workers of this process, and whether each was started with `--queues`."""
@@ -16,7 +16,7 @@ _workers: Final[WeakKeyDictionary[Any, bool | None]] = WeakKeyDictionary()
 def is_worker_or_beat() -> bool:
     """Return whether this process runs a Celery worker, belongs to a worker's pool, or is a beat.
 
-    Ask at each call, because Celery creates connections and backends before it announces the role of the process.
+    Do not cache the result, because Celery creates connections and backends before it signals the role of the process.
     """
     # `keyrefs` returns a copy, so another thread may start a worker meanwhile.
     return bool(_roles) or any(_is_running(worker()) for worker in _workers.keyrefs())
@@ -51,7 +51,9 @@ def _consumer_started(sender: Any, **options: object) -> None:
 
 @signals.worker_process_init.connect
 def _pool_process_started(**options: object) -> None:
-    if not is_worker_or_beat():  # it was spawned. The solo pool sends this signal in the worker's own process
+    # A forked pool process inherits the role, and the solo pool sends this signal in the worker's own process. Only a
+    # spawned process needs to record it.
+    if not is_worker_or_beat():
         _roles.add("worker")
 
 

@@ -1,4 +1,4 @@
-"""Any number of `celery beat`: one sends what is due, and the next continues where it ended.
+"""A scheduler that lets several `celery beat` processes run: one sends the due tasks, and the others stand by.
 
 celery --app shop worker --beat --scheduler copycat
 """
@@ -24,20 +24,23 @@ SENT: Final = "celery/sent"
 OWNERS: Final = "celery/owners"
 
 ASK_SECONDS: Final = 1.0
-"""How often the others ask whether they are to send."""
+"""The interval at which a standby beat tries to acquire the scheduler lock."""
 
 CHECK_TICKS: Final = 5
-"""A waiting beat checks its entries once in this many ticks. The sending beat has the time in between to send them."""
+"""The number of ticks between a standby beat's checks that the active beat is sending the due entries.
+
+The interval gives the active beat time to send an entry between two checks.
+"""
 
 FORGOTTEN_SECONDS: Final = 90 * 86400.0
-"""How long the time of a removed entry is kept for beats that still run with the previous schedule."""
+"""How long the last-sent time of a removed entry is kept, for beats that still run the previous schedule."""
 
 
 class Scheduler(beat.Scheduler):
-    """Sends what is due while it holds a lock.
+    """A Celery beat scheduler that sends due tasks only while it holds a distributed lock.
 
-    The schedule is stored at `beat_place`, or else with the broker. Beats with different values of
-    `beat_schedule_name` have separate schedules, and send independently.
+    The lock and the last-sent times are stored at `beat_place`, or else at the broker's location. Beats with different
+    values of `beat_schedule_name` have separate schedules, and send independently.
     """
 
     def __init__(self, app: Any, **options: Any) -> None:
@@ -48,23 +51,25 @@ class Scheduler(beat.Scheduler):
             setting = "broker_url"
         self._place = Location(where, app.conf.broker_transport_options.get("open"), setting=setting)
         self._suffix = _path_suffix(app.conf.get("beat_schedule_name"))
-        self._owner = f"{app.main}:{key_text(app.conf.task_default_queue)}"  # many applications share one of the two
-        self._scope: Any = None  # of the lock, while this is the one that sends
+        # Use both values, because many applications have the same name or the same default queue.
+        self._owner = f"{app.main}:{key_text(app.conf.task_default_queue)}"
+        self._scope: Any = None  # set while this beat holds the lock
         self._held: Any = None
         self._loaded: set[Any] | None = None  # the names whose times were loaded since the lock was acquired
         self._waiting_ticks = 0
         self._unsent: dict[Any, datetime | None] = {}  # the entries that the last check found unsent, with their times
         self._warned: set[Any] = set()
-        self._worker = os.getppid() if current_process()._parent_pid else None  # that has started this with --beat
+        # This is set only if a worker started this process with `--beat`.
+        self._worker = os.getppid() if current_process()._parent_pid else None
         super().__init__(app, **options)
 
     @property
     def info(self) -> str:
-        """The words that `celery beat` prints."""
+        """The description of the scheduler that `celery beat` prints at startup."""
         return f"    . place -> {self._place}\n    . lock -> {LOCK}{self._suffix}"
 
     def tick(self, *arguments: Any, **options: Any) -> float:
-        """Send what is due, if this is the one that sends. The result is for how many seconds to sleep."""
+        """Send the due tasks if this beat holds or can acquire the lock, and return the seconds to sleep."""
         if self._worker not in (None, os.getppid()):
             raise SystemExit("the worker of this beat was killed")
         try:
@@ -80,11 +85,11 @@ class Scheduler(beat.Scheduler):
         except CopycatError as error:
             _log.warning("nothing is sent by schedule just now: %s", error)
             self._heap = None  # Celery removes an entry from the heap before it calls `reserve`
-            self._unsent = {}  # the sending beat had the same outage
+            self._unsent = {}  # the active beat was affected by the same outage
             return ASK_SECONDS
 
     def _enter(self) -> bool:
-        """Become the one that sends, unless another is, and go on where the last one ended."""
+        """Try to become the active beat, and load the last-sent times. Return False if another beat holds the lock."""
         scope = self._place.handle(LOCK + self._suffix, DistributedLock).hold(timeout=0)
         try:
             self._held = scope.__enter__()
@@ -107,44 +112,46 @@ class Scheduler(beat.Scheduler):
 
     @property
     def _sent(self) -> DistributedMap[str, datetime]:
-        """The map of when each entry was sent last, or seen first."""
+        """The map from each schedule entry to the time when it was last sent, or first seen if it was never sent."""
         return self._place.handle(SENT + self._suffix, DistributedMap[str, datetime])
 
     @property
     def _owners(self) -> DistributedMap[str, list[str]]:
-        """The map of the applications that have each entry. An entry with an empty list is forgotten."""
+        """The map from each schedule entry to the applications that define it. An empty list marks a removed entry."""
         return self._place.handle(OWNERS + self._suffix, DistributedMap[str, list[str]])
 
     def _load(self) -> None:
-        """Read when each entry was sent last, and record the entries that are new or have left the schedule."""
+        """Read when each entry was last sent, and record which entries were added to or removed from the schedule."""
         entries = {stored_key(name): entry for name, entry in self.schedule.items()}
         sent = self._sent.get_many(entries)
         owners = dict(self._owners.items())
         for key, entry in entries.items():
             when = sent.get(key)
             if when is None or owners.get(key) == []:
-                # The time of a new entry counts from the start of this beat, unless another has sent it since then.
+                # A new entry is timed from the start of this beat, unless another beat has sent it since then.
                 start = entry.last_run_at.astimezone(UTC)
                 when = max(start, when or start)
                 self._sent.put(key, when, guard=self._held)
             if self._owner not in owners.get(key, ()):
                 self._owners.put(key, [*owners.get(key, ()), self._owner], guard=self._held)
-            entry.last_run_at = when.astimezone(self.app.timezone)  # where summer time ends, too
+            # The application's zone, so that daylight saving time is handled.
+            entry.last_run_at = when.astimezone(self.app.timezone)
         for key in owners.keys() - entries.keys():
             if self._owner in owners[key]:
                 self._disown(key, [owner for owner in owners[key] if owner != self._owner])
-        self._heap = None  # to be made of these
+        self._heap = None  # Celery rebuilds the heap from the loaded times
         self._loaded = set(self.schedule)
 
     def _disown(self, key: str, others: list[str]) -> None:
-        """Leave an entry to the other applications that have it, or forget it if there are none."""
-        # The time stays for a while. Without it, a waiting beat of 0.9 would send the entry again when it takes over.
+        """Remove this application from an entry's owners. If no other owners remain, let the entry's records expire."""
+        # Keep the last-sent time for a while. Without it, a standby beat of release 0.9 would send the entry again when
+        # it takes over.
         if not others and (when := self._sent.get(key)) is not None:
             self._sent.put(key, when, ttl=FORGOTTEN_SECONDS, guard=self._held)
         self._owners.put(key, others, ttl=None if others else FORGOTTEN_SECONDS, guard=self._held)
 
     def _check_that_entries_are_sent(self) -> None:
-        """Warn of entries that the sending beat does not know, or that were due at two checks in a row."""
+        """Warn about entries that the active beat does not know, or that were overdue at two consecutive checks."""
         self._waiting_ticks += 1
         if self._waiting_ticks % CHECK_TICKS != 1:
             return
@@ -168,16 +175,20 @@ class Scheduler(beat.Scheduler):
         entry.last_run_at = when.astimezone(self.app.timezone)
         try:
             return bool(self.is_due(entry)[0])
-        except Exception:  # the sending beat reports a broken schedule, and this one must stay ready to take over
+        except Exception:  # the active beat reports a broken schedule; this beat must stay ready to take over
             return False
 
     def reserve(self, entry: Any) -> Any:
-        """The entry is sent next: no beat sends it once more for the same time. Raises LockLostError."""
+        """Record that an entry is about to be sent, so that no other beat sends it for the same due time.
+
+        Raises:
+            LockLostError: If this beat no longer holds the lock.
+        """
         self._sent.put(stored_key(entry.name), entry.default_now().astimezone(UTC), guard=self._held)
         return super().reserve(entry)
 
     def close(self) -> None:
-        """Let another beat send."""
+        """Close the scheduler, and release the lock so that another beat can take over."""
         try:
             super().close()
         finally:
@@ -185,7 +196,7 @@ class Scheduler(beat.Scheduler):
 
 
 def _path_suffix(name: object) -> str:
-    """Return what `beat_schedule_name` adds to the paths of the lock and the maps."""
+    """Return the suffix that `beat_schedule_name` adds to the paths of the lock and the maps."""
     if name is None or name == "":
         return ""
     if not isinstance(name, str) or not re.fullmatch(r"\w[\w.-]{0,99}", name, re.ASCII):

@@ -32,17 +32,17 @@ _log = logging.getLogger(__name__)
 
 
 class Layer(BaseChannelLayer):
-    """A channel layer on a directory or on servers.
-
-    Args: location: A directory, or the URL of servers.
+    """A channel layer that is backed by a Copycat directory or cluster.
 
     Args:
-        open: Further arguments of `copycat.open`.
+        location: A directory, or the URL of servers.
+        open: Additional arguments for `copycat.open`.
         expiry: The seconds after which an unread message is removed.
-        capacity: The number of messages that a channel holds.
-        channel_capacity: The capacity of some channels, by pattern.
-        group_expiry: The seconds after its last `group_add` at which a queue leaves that group. A socket's channel
-            leaves its groups only after it has had no consumer and no `group_add` for this long. None means never.
+        capacity: The maximum number of unread messages in a channel.
+        channel_capacity: Overrides `capacity` for the channels whose names match a pattern.
+        group_expiry: The seconds after its last `group_add` at which a named channel leaves the group. A socket's
+            channel leaves its groups only after it has had no consumer and no `group_add` for this long. None means
+            never.
         socket_timeout: The seconds that calls wait for an unreachable cluster. `receive` waits without a limit.
     """
 
@@ -67,7 +67,7 @@ class Layer(BaseChannelLayer):
         self._router: Router | None = None
 
     async def _here(self) -> Router:
-        """Return the router of this process. The first call opens the location, on a thread because that blocks."""
+        """Return this process's router. The first call opens the location in a thread, because opening blocks."""
         if self._router is None or self._router.is_over:
             self._router = await to_thread(lambda: self._location.once(Router, self))
         return self._router
@@ -90,8 +90,8 @@ class Layer(BaseChannelLayer):
         """Send a message to one channel.
 
         Raises:
-            ChannelFull: The channel is full, or the cluster has no room.
-            MessageTooLarge: The message is for another process or a queue, and has more than 1 MiB.
+            ChannelFull: If the channel is full, or the cluster is out of space.
+            MessageTooLarge: If the message goes to another process or a queue, and is larger than 1 MiB.
         """
         _check_message(message, dict)
         channel = self._channel_name(channel)
@@ -106,7 +106,7 @@ class Layer(BaseChannelLayer):
                 raise ChannelFull(channel)
 
     async def receive(self, channel: str) -> Message:
-        """Wait for the next message of a channel, also through an outage. Cancelling the call loses no message."""
+        """Wait for the next message on a channel, even through an outage. Cancelling the call loses no message."""
         channel = self._channel_name(channel)
         owner = owner_of(channel)
         if owner is None:
@@ -124,7 +124,8 @@ class Layer(BaseChannelLayer):
         here = await self._here()
         for path in await here.loop.reach(here.loop.copycat.paths, QUEUES, timeout=self._location.seconds):
             await here.use_queue(path.removeprefix(QUEUES), lambda queue: here.loop.reach(queue.clear))
-        await here.loop.reach(here.flush)  # last, because it needs the room that the queues may have taken
+        # This step comes last, because it writes, and may need the space that clearing the queues has freed.
+        await here.loop.reach(here.flush)
 
     async def close(self) -> None:
         """Do nothing: all plug-ins of a process share one connection, which closes when the process exits.
@@ -137,7 +138,10 @@ class Layer(BaseChannelLayer):
     # -- groups --------------------------------------------------------------------------------------------------------
 
     async def group_add(self, group: str, channel: str) -> None:
-        """Add a channel to a group. A socket stays while its consumer runs, and a queue for `group_expiry` seconds."""
+        """Add a channel to a group.
+
+        A socket's channel stays in the group while its consumer runs. A named channel stays for `group_expiry` seconds.
+        """
         await self._change_group("add", group, channel)
 
     async def group_discard(self, group: str, channel: str) -> None:
@@ -151,11 +155,11 @@ class Layer(BaseChannelLayer):
         await here.loop.reach(here.change_group, action, group, channel)
 
     async def group_send(self, group: str, message: Mapping[str, Any]) -> None:
-        """Send a message to every channel of a group. A channel that is full misses it.
+        """Send a message to every channel of a group. Channels that are full are skipped.
 
         Raises:
-            ChannelFull: The cluster has no room.
-            MessageTooLarge: The message has more than 1 MiB.
+            ChannelFull: If the cluster is out of space.
+            MessageTooLarge: If the message is larger than 1 MiB.
         """
         group = self._group_name(group)
         _check_message(message, Mapping)
@@ -170,7 +174,7 @@ class Layer(BaseChannelLayer):
 
 
 def _check_message(message: Any, kind: Any) -> None:
-    """Raise AssertionError for the messages that other layers refuse with that error."""
+    """Raise AssertionError for an invalid message, as other channel layers do."""
     if not isinstance(message, kind):
         raise AssertionError(f"a message must be a dict, not {type(message).__name__}")
     if "__asgi_channel__" in message:
@@ -179,7 +183,7 @@ def _check_message(message: Any, kind: Any) -> None:
 
 @contextmanager
 def _channels_errors(name: str) -> Iterator[None]:
-    """Raise the errors of Channels for what cannot be sent."""
+    """Translate Copycat's overload and size errors into `ChannelFull` and `MessageTooLarge`."""
     try:
         yield
     except OverloadedError as error:

@@ -1,4 +1,4 @@
-"""The unread messages of the sockets of one process, and the tasks that wait for them."""
+"""In-memory inboxes for the channels of this process's sockets, and the waking of the tasks that wait on them."""
 
 import asyncio
 import threading
@@ -10,42 +10,44 @@ from weakref import ref
 
 RECEIVERS_PER_STEP: Final = 64
 RECEIVED_BYTES_PER_STEP: Final = 256 << 10
-"""The receivers of broadcasts that resume in one iteration of the application's event loop, and what they decode."""
+"""The maximum number of bytes that broadcast receivers decode in one iteration of the application's event loop."""
 
 
 class Envelope(NamedTuple):
-    """A message in the channels of this process."""
+    """A message that waits in a local channel, together with its delivery metadata."""
 
     content: bytes | dict[str, Any]
-    """Bytes, from which each receiver decodes its own copy, or the copy for the only receiver."""
+    """The encoded message, from which each receiver decodes its own copy, or a dict if there is only one receiver."""
     arrived_at: float
     is_broadcast: bool
-    """Whether it has more receivers than may resume in one iteration of their event loop."""
+    """Whether the message has too many receivers to wake them all in one event-loop iteration."""
 
 
 class ChannelBox:
-    """The unread messages and the memberships of one channel of this process."""
+    """The unread messages and the group memberships of one channel that this process owns."""
 
     def __init__(self, capacity: int, now: float) -> None:
         self.capacity = capacity
         self.messages: deque[Envelope] = deque()
         self.waiters: list[asyncio.Future[None]] = []
         self.groups: set[str] = set()
-        self.used_at = now  # the last `receive` or `group_add`
-        self.consumer: ref[asyncio.Task[Any]] | None = None  # the task whose first `new_channel` made this one
-        self.is_read = False  # whether there was a `receive`, and the last one was not cancelled
-        self._expired_at = -inf  # the arrival of the newest message that expired
+        self.used_at = now  # time of the last `receive` or `group_add`
+        # The task that created this channel with its first `new_channel` call.
+        self.consumer: ref[asyncio.Task[Any]] | None = None
+        self.is_read = False  # `receive` has been called, and the last call was not cancelled
+        self._expired_at = -inf  # arrival time of the newest message that has expired
 
     def expire(self, before: float) -> None:
-        """Remove the messages that arrived before this time."""
+        """Remove the messages that arrived earlier than `before`."""
         while self.messages and self.messages[0].arrived_at < before:
             self._expired_at = self.messages.popleft().arrived_at
 
     @property
     def has_consumer(self) -> bool:
-        """Whether a task waits in `receive`, or will call it again.
+        """Whether a task is waiting in `receive`, or is expected to call it again.
 
-        A consumer does not call `receive` while a handler runs, so the lack of a waiter proves nothing.
+        A consumer does not call `receive` while one of its handlers runs, so it may be alive although nothing is
+        waiting.
         """
         if self.waiters:
             return True
@@ -54,14 +56,14 @@ class ChannelBox:
 
     @property
     def has_missed_message(self) -> bool:
-        """Whether a message has expired that arrived after the channel was last used."""
+        """Whether a message that arrived after the channel's last use has expired unread."""
         return self._expired_at >= self.used_at
 
 
 class Wakeups:
-    """Resumes receivers on their event loops. Any thread may use it.
+    """Wakes the tasks that wait in `receive`, each on its own event loop. It is thread-safe.
 
-    Receivers of broadcasts resume a few in each iteration, so that the other tasks of their loop run in between.
+    The receivers of a broadcast are woken a few per iteration, so that other tasks on their loop can run in between.
     """
 
     def __init__(self, lock: "threading.RLock") -> None:
@@ -81,7 +83,7 @@ class Wakeups:
             self._pending[loop].append((waiter, len(envelope.content)))
 
     def forget_closed_loops(self) -> None:
-        """Release the receivers whose loop was closed before they resumed."""
+        """Drop the pending wake-ups for event loops that have been closed."""
         with self._lock:
             self._pending = {loop: pending for loop, pending in self._pending.items() if not loop.is_closed()}
 

@@ -1,11 +1,12 @@
-"""The channels of one process, and its link to the other processes.
+"""Routes Django Channels messages within this process and between processes.
 
-The name of a socket's channel contains the id of its owner, the process that has the socket. The owner keeps the
-channel's messages and memberships in memory. Processes talk over one topic, whose keys are groups and owners, so each
-process gets only what concerns it. A channel without an owner, such as a channel of `runworker`, is a queue, and its
-memberships are in a map, of which each process has a copy.
+The name of a socket's channel contains the id of its owner, which is the process that serves the socket. The owner
+keeps the channel's messages and group memberships in memory. Processes communicate over one topic that is keyed by
+group or by owner, so each process receives only the messages that concern it. A named channel without an owner, such as
+a channel of `runworker`, is a distributed queue. Its memberships are stored in a map, of which each process keeps a
+copy.
 
-Processes of earlier releases use the same resources during an upgrade, so paths, keys and messages keep their form.
+Processes of earlier releases use the same resources during an upgrade, so paths, keys and messages must not change.
 """
 
 import asyncio
@@ -50,20 +51,26 @@ Changes = DistributedMap[tuple[str, str, str], tuple[str, str]]
 TOPIC: Final = "channels/said"
 QUEUES: Final = "channels/queue/"
 GROUPS: Final = "channels/groups"
-"""The memberships of queues. Each key is a group and a channel."""
+"""The path of the map that stores the group memberships of queue-backed channels, keyed by group and channel."""
 CHANGES: Final = "channels/changes"
-"""Changes of membership that a socket's owner has yet to confirm. Each key is an owner, a group and a channel."""
+"""The path of the map of membership changes that the channel's owning process has not confirmed yet.
+
+Each key is a tuple of owner, group and channel.
+"""
 CHANGE_SECONDS: Final = 86400.0
-"""How long a change stays in CHANGES if its owner has ended."""
+"""The time after which an unconfirmed membership change expires, in case the channel's owning process has exited."""
 FLUSH_KEY: Final = ("flush",)
 
 CONFIRMING: Final = "v"
-"""The first letter of the id of an owner that reads CHANGES. Other ids, as in releases up to 0.9, are hexadecimal."""
+"""The prefix of the id of a process that confirms membership changes.
+
+Other ids, such as those of releases up to 0.9, are purely hexadecimal.
+"""
 
 DELIVERIES_PER_STEP: Final = 500
-"""The work of one iteration of Copycat's event loop: about a millisecond."""
+"""The number of deliveries after which the router yields to the event loop: about a millisecond of work."""
 BYTES_PER_DELIVERY: Final = 16
-"""Encoding this many bytes takes about as long as one delivery."""
+"""The number of bytes that take about as long to encode as one message takes to deliver."""
 SWEEP_SECONDS_MIN: Final = 0.05
 SWEEP_SECONDS_MAX: Final = 60.0
 
@@ -76,11 +83,11 @@ class Settings(Protocol):
     socket_timeout: float
 
     def get_capacity(self, channel: str) -> int:
-        """Return the number of messages that a channel holds."""
+        """Return the maximum number of unread messages in a channel."""
 
 
 class Group:
-    """The members of a group in this process, and the listener that they share."""
+    """The channels of this process that belong to one group, and the topic listener that they share."""
 
     def __init__(self) -> None:
         self.members: dict[str, ChannelBox] = {}
@@ -88,10 +95,11 @@ class Group:
 
 
 class Router:
-    """Delivers messages to the sockets of this process, and keeps their groups.
+    """Delivers messages to the channels of this process, and tracks their group memberships.
 
-    Applications call from any thread, so a lock guards the boxes. Groups change only on Copycat's event loop. There one
-    task handles the cluster's events in order, and yields often enough to keep the session and other calls going.
+    Applications call from any thread, so a lock guards the inboxes. Groups change only on Copycat's event loop. One
+    task on that loop handles the cluster's events in order, and yields often enough not to starve the session and other
+    calls.
     """
 
     def __init__(self, location: Location, layer: Settings) -> None:
@@ -103,12 +111,13 @@ class Router:
         self._consumers: WeakSet[asyncio.Task[Any]] = WeakSet()  # the tasks that have called `new_channel`
         self._wakeups = Wakeups(self._lock)
         self._groups: dict[str, Group] = {}
-        self._queue_members: dict[str, set[str]] = {}  # the copy of GROUPS
+        self._queue_members: dict[str, set[str]] = {}  # local copy of the map at QUEUE_GROUPS_PATH
         self._known_queues: set[str] = set()
         self._backlog: asyncio.Queue[Callable[[], Awaitable[object]]] = asyncio.Queue()
         self._is_idle = True
-        self._work = 0  # since the last yield, in deliveries
-        self._confirming: set[str] = set()  # the tokens of changes that are applied, but may still be in CHANGES
+        self._work = 0
+        # Tokens of the changes that have been applied, but may still be in the map at GROUP_CHANGES_PATH.
+        self._confirming: set[str] = set()
         # Handles cannot be created on Copycat's event loop.
         topic = self.topic
         _ = self._queue_groups
@@ -119,7 +128,10 @@ class Router:
         self.loop.wait(self._start)
 
     def _open_changes(self) -> Changes | None:
-        """Return CHANGES, or None if this user cannot use it. Releases up to 0.9 needed no right to it."""
+        """Return the map of unconfirmed membership changes, or None if this user lacks permission to use it.
+
+        Releases up to 0.9 did not need that permission.
+        """
         absent = "", "", ""
         try:
             changes = self._location.handle(CHANGES, Changes)
@@ -156,12 +168,12 @@ class Router:
 
     @property
     def is_over(self) -> bool:
-        """Whether this is another process by now, or the Copycat was closed."""
+        """Whether the router was inherited through a fork, or its Copycat instance was closed."""
         return self.loop.is_inherited or self.loop.is_closed
 
     @property
     def topic(self) -> DistributedTopic[Any]:
-        """The topic over which processes talk."""
+        """The topic over which processes exchange messages."""
         return self._location.handle(TOPIC, DistributedTopic[Any])
 
     @property
@@ -169,24 +181,24 @@ class Router:
         return self._location.handle(GROUPS, DistributedMap[tuple[str, str], bool])
 
     def normalize(self, message: Mapping[str, Any]) -> Message:
-        """Return a copy of a message with the types in which the cluster carries it."""
+        """Return a copy of a message, converted to the types that the cluster can transport."""
         return _normalize(message, self._is_application_type)
 
     def _is_application_type(self, kind: type) -> bool:
-        """Whether the application has registered a class. Every serializer knows some, such as OrderedDict."""
+        """Whether the application has registered `cls` with the serializer. Defaults like OrderedDict do not count."""
         return self._serializer.is_registered(kind) and not _default_serializer.is_registered(kind)
 
     # -- queues, on the application's event loops ----------------------------------------------------------------------
 
     async def queue(self, channel: str) -> DistributedQueue[Any]:
-        """Return the queue of a channel without an owner. Creating it blocks, so a thread does that."""
+        """Return the distributed queue of a named channel. The first call uses a thread, because creation blocks."""
         find = partial(self._location.handle, f"{QUEUES}{channel}", DistributedQueue[Any])
         queue: DistributedQueue[Any] = find() if channel in self._known_queues else await to_thread(find)
         self._known_queues.add(channel)
         return queue
 
     async def use_queue(self, channel: str, call: Callable[[DistributedQueue[Any]], Awaitable[T]]) -> T:
-        """Make a call with the queue of a channel. A queue that was deleted is created again."""
+        """Await `call` with the queue of a channel. If the queue was deleted, create it again and retry."""
         try:
             return await call(await self.queue(channel))
         except UnknownResourceError:
@@ -195,7 +207,11 @@ class Router:
         return await call(await self.queue(channel))
 
     async def send_to_queue(self, channel: str, message: Message) -> None:
-        """Put a message into the queue of a channel. Raises QueueFullError."""
+        """Put a message into the queue of a channel.
+
+        Raises:
+            QueueFullError: If the channel is at its capacity.
+        """
         capacity = self._layer.get_capacity(channel)
         if capacity < 1:
             raise QueueFullError(f"its capacity is {capacity}")
@@ -225,10 +241,10 @@ class Router:
     # -- sockets, on any thread ----------------------------------------------------------------------------------------
 
     def new_channel(self, prefix: str) -> str:
-        """Create a channel.
+        """Create a channel that this process owns, and return its name.
 
-        A consumer's own channel is the first that its task creates. A task that runs for long may create any number of
-        others, such as for replies, so it keeps only the first one alive.
+        A consumer's own channel is the first that its task creates. A long-running task may create any number of
+        further channels, for example for replies, so a task keeps only its first channel alive.
         """
         channel = f"{prefix}.{self.id}!{uuid4().hex[:20]}"
         task = asyncio.current_task()
@@ -239,7 +255,7 @@ class Router:
         return channel
 
     def _box(self, channel: str) -> ChannelBox:
-        """Return the box of a channel, without its expired messages. The caller holds the lock."""
+        """Return a channel's inbox after dropping its expired messages. The caller must hold the lock."""
         box = self._boxes.get(channel)
         if box is None:
             box = ChannelBox(self._layer.get_capacity(channel), _clock.monotonic())
@@ -256,7 +272,11 @@ class Router:
         return self.deliver(channel, Envelope(deepcopy(plain), _clock.monotonic(), is_broadcast=False))
 
     def _encode(self, message: Message, arrived_at: float, receivers: int = 1) -> Envelope:
-        """Encode a message for channels of this process. Raises SerializationError."""
+        """Encode a message for delivery to the channels of this process.
+
+        Raises:
+            SerializationError: If the message contains a value that cannot be serialized.
+        """
         data = self._serializer.encode_state(message)
         is_much = receivers > RECEIVERS_PER_STEP or (receivers - 1) * len(data) > RECEIVED_BYTES_PER_STEP
         return Envelope(data, arrived_at, is_much)
@@ -269,7 +289,7 @@ class Router:
                 return False
             box.messages.append(envelope)
             while box.waiters:
-                box.used_at = max(box.used_at, envelope.arrived_at)  # `receive` may have begun long ago
+                box.used_at = max(box.used_at, envelope.arrived_at)  # `receive` may have started long ago
                 self._wakeups.add(box.waiters.pop(0), envelope)
         return True
 
@@ -293,7 +313,7 @@ class Router:
             try:
                 await waiter
             except BaseException:
-                with self._lock, suppress(ValueError):  # a message has removed the waiter already
+                with self._lock, suppress(ValueError):  # `deliver` may have removed the waiter already
                     box.is_read = False
                     box.used_at = _clock.monotonic()
                     box.waiters.remove(waiter)
@@ -305,13 +325,13 @@ class Router:
     # -- calls of the application, on Copycat's event loop -------------------------------------------------------------
 
     async def broadcast(self, group: str, message: Message) -> list[str]:
-        """Send a message to the sockets of a group, and return the group's queues."""
+        """Publish a message to a group's sockets. Return the group's queue-backed channels, which need a copy too."""
         await self.topic.publish(message, key=("group", group))
         await self._catch_up()
         return sorted(self._queue_members.get(group, ()))
 
     async def flush(self) -> None:
-        """Remove all memberships, and the messages of all sockets."""
+        """Remove all group memberships, and the unread messages of all sockets in all processes."""
         await self._queue_groups.clear()
         if self._changes is not None:
             await self._changes.clear()
@@ -319,8 +339,8 @@ class Router:
         await self._catch_up()
 
     async def _catch_up(self) -> None:
-        """Wait until the events that have arrived are handled, so that the caller's next call cannot overtake them."""
-        await asyncio.sleep(0)  # which is enough for small groups, and cheaper
+        """Wait until all events received so far are handled, so that the caller's next call cannot overtake them."""
+        await asyncio.sleep(0)  # one iteration is enough for small groups, and cheaper than an event
         if self._is_idle:
             return
         reached = asyncio.Event()
@@ -334,7 +354,7 @@ class Router:
                 await asyncio.wait_for(reached.wait(), self._layer.socket_timeout)
 
     async def change_group(self, action: str, group: str, channel: str) -> None:
-        """Add any channel to a group, or discard it. `action` is "add" or "discard"."""
+        """Add a channel to a group or remove it, whichever process owns the channel. `action` is "add" or "discard"."""
         owner = owner_of(channel)
         if owner is None and action == "add":
             await self._queue_groups.put((group, channel), True, ttl=stored_ttl(self._layer.group_expiry))
@@ -359,10 +379,11 @@ class Router:
             raise
 
     async def _request_change(self, changes: Changes, owner: str, action: str, group: str, channel: str) -> None:
-        """Ask another process to change a membership of one of its sockets.
+        """Ask another process to add one of its channels to a group, or to remove it.
 
-        An owner that has lost its session misses the event, so the change also stays in CHANGES until the owner removes
-        it. A discard takes effect at its place among the events. An add does only once the owner listens to the group.
+        An owner that has lost its session misses the event, so the change is also stored in `changes` until the owner
+        removes it. A discard takes effect in event order. An add takes effect only once the owner listens to the group,
+        so the caller waits for the confirmation.
         """
         key = owner, group, channel
         token = uuid4().hex
@@ -372,7 +393,8 @@ class Router:
         )
         if action == "add" and listeners:
             pauses = Backoff(0.001, 0.05)
-            with suppress(TimeoutError, *TROUBLE):  # the change is stored, so an owner that is paused applies it later
+            # Giving up is safe: the change is stored, so an owner that is paused applies it later.
+            with suppress(TimeoutError, *TROUBLE):
                 async with asyncio.timeout(self._layer.socket_timeout):
                     while await changes.get(key) == (action, token):
                         await pauses.pause()
@@ -380,7 +402,7 @@ class Router:
     # -- memberships, on Copycat's event loop --------------------------------------------------------------------------
 
     def _join(self, name: str, channel: str) -> bool:
-        """Begin or renew a membership. Return whether it is new."""
+        """Add a local channel to the group `name`, or renew its membership. Return whether the membership is new."""
         with self._lock:
             box = self._box(channel)
             is_new = name not in box.groups
@@ -390,7 +412,7 @@ class Router:
         return is_new
 
     async def _listen(self, name: str) -> None:
-        """Wait until this process gets the messages of a group, if the group has members here."""
+        """Wait until this process is subscribed to a group's messages. Do nothing if the group has no local members."""
         group = self._groups.get(name)
         if group is None or _has_succeeded(group.listening):
             return
@@ -419,7 +441,7 @@ class Router:
             await self._sweep()
 
     async def _sweep(self) -> None:
-        """Remove expired messages and memberships, and what is left of sockets that have gone."""
+        """Remove expired messages and memberships, and the inboxes of sockets that have closed."""
         self._wakeups.forget_closed_loops()
         for channel in list(self._boxes):
             now = _clock.monotonic()
@@ -456,7 +478,7 @@ class Router:
             self._is_idle = self._backlog.empty()
 
     async def _count_work(self, deliveries: int) -> None:
-        """Let the event loop run after each DELIVERIES_PER_STEP."""
+        """Add to the count of deliveries, and yield to the event loop when it reaches DELIVERIES_PER_ITERATION."""
         self._work += deliveries
         if self._work >= DELIVERIES_PER_STEP:
             self._work = 0
@@ -495,7 +517,10 @@ class Router:
         await self._count_work(len(envelope.content) // BYTES_PER_DELIVERY)
 
     async def _apply_change(self, action: str, group: str, channel: str, token: str | None = None) -> None:
-        """Apply what another process has requested. Releases up to 0.9 send no token, and expect no confirmation."""
+        """Apply a group membership change that another process has requested.
+
+        Releases up to 0.9 send no token, and expect no confirmation.
+        """
         if action == "add":
             self._join(group, channel)
         else:
@@ -521,7 +546,7 @@ class Router:
             self._enqueue(self._recover_changes, self._changes)
 
     async def _recover_changes(self, changes: Changes) -> None:
-        """Apply the changes whose events were missed, before any later message is delivered."""
+        """Apply the membership changes whose events were missed, before any later message is delivered."""
         applied = set(self._confirming)
         missed = await retry(self._location, lambda: changes.items(prefix=(self.id,)))
         for (_, group, channel), (action, token) in missed:
@@ -571,7 +596,7 @@ def _normalize(message: Mapping[str, Any], keep: Callable[[type], bool]) -> Mess
 
 
 def _is_plain_enum(kind: type) -> bool:
-    """Whether a class has enum members that are not also text, bytes or numbers."""
+    """Whether `cls` is a non-empty Enum that does not also derive from str, bytes, int or float."""
     return issubclass(kind, Enum) and bool(kind.__members__) and not issubclass(kind, str | bytes | int | float)
 
 
@@ -585,7 +610,7 @@ def _tuples_to_lists(container: Any) -> None:
 
 
 async def retry(location: Location, call: Callable[[], Awaitable[T]]) -> T:
-    """Repeat a call until the cluster serves it."""
+    """Repeat `call` with backoff until the cluster is available, and return its result."""
     pauses = Backoff(0.05, 1.0)
     while True:
         try:
@@ -605,4 +630,4 @@ def _close_listener(listening: "asyncio.Future[Any]") -> None:
 
 
 def _ignore_gap() -> None:
-    """Do nothing: all listeners of a resource learn of a gap, and another of them handles it."""
+    """Ignore missed events: every listener of a resource is notified of a gap, and another listener handles it."""

@@ -1,6 +1,6 @@
-"""Django's cache and sessions on Copycat, and commands of which one runs at a time.
+"""A cache backend, a session engine and mutually exclusive management commands for Django.
 
-INSTALLED_APPS = [..., "copycat.django"]  # for checks of these settings
+INSTALLED_APPS = [..., "copycat.django"]  # enables system checks for these settings
 CACHES = {"default": {"BACKEND": "copycat.django.Cache", "LOCATION": BASE_DIR / "data"}}
 SESSION_ENGINE = "copycat.django"
 """

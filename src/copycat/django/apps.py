@@ -1,5 +1,4 @@
-"""The application of Django: where its settings say that the data is, checks of these, and commands of which one runs
-at a time."""
+"""The Django app: reading Copycat's location from the settings, system checks, and `LockedCommand`."""
 
 import os
 from collections.abc import Callable, Iterator
@@ -21,18 +20,18 @@ from copycat.util.clock import monotonic
 SETTING: Final = "COPYCAT"
 BACKEND: Final = "copycat.django.Cache"
 RESTART_SECONDS: Final = 30.0
-"""The time that a `LockedCommand` waits for a cluster which does not answer: the default timeout of calls."""
+"""How long a `LockedCommand` waits for an unresponsive cluster. It equals the default timeout of calls."""
 
 
 class CopycatConfig(AppConfig):
-    """The application for `INSTALLED_APPS = [..., "copycat.django"]`."""
+    """The app configuration for `INSTALLED_APPS = [..., "copycat.django"]`."""
 
     name = "copycat.django"
     label = "copycat"
     verbose_name = "Copycat"
 
     def ready(self) -> None:
-        """Have Django check the settings."""
+        """Register the system check for Copycat's settings."""
         checks.register(check_locations, checks.Tags.caches)
 
 
@@ -40,10 +39,10 @@ class CopycatConfig(AppConfig):
 
 
 def shared_location(*, is_for_requests: bool = False) -> Location:
-    """Return the location for all that is no cache: `COPYCAT`, or else the first cache that is one of Copycat's.
+    """Return the location for sessions and command locks: the `COPYCAT` setting, or else the first Copycat cache.
 
     Args:
-        is_for_requests: whether its calls have the patience of a web request.
+        is_for_requests: Whether calls serve web requests, and should therefore fail fast during an outage.
     """
     where = getattr(settings, SETTING, None)
     if where is not None:
@@ -56,18 +55,23 @@ def shared_location(*, is_for_requests: bool = False) -> Location:
 
 
 def cache_location(alias: str, cache: dict[str, Any], *, is_for_requests: bool = True) -> Location:
-    """Return the location of an entry of `CACHES`. Raises ConfigurationError."""
+    """Return the location that an entry of the `CACHES` setting specifies.
+
+    Raises:
+        ConfigurationError: If the entry's `LOCATION` is invalid.
+    """
     options = cache.get("OPTIONS") or {}
     patience = options.get("SOCKET_TIMEOUT", PATIENCE_SECONDS) if is_for_requests else None
     setting = f'CACHES["{alias}"]["LOCATION"]'
     return Location(cache.get("LOCATION", ""), options.get("OPEN"), setting=setting, patience=patience)
 
 
-# -- checks, for `manage.py check`, and so for every start -------------------------------------------------------------
+# -- system checks, which run for `manage.py check` and at every start
+# ---------------------------------------------------
 
 
 def check_locations(app_configs: Any = None, **options: Any) -> list[Any]:
-    """Check the directories that the settings name."""
+    """Return Django system-check errors and warnings for the data directories in the settings."""
     found: dict[str, Any] = {}
     for location, error in _locations():
         for id_, message in [("E001", str(error))] if location is None else _complaints(location):
@@ -92,7 +96,7 @@ def _locations() -> Iterator[tuple[Location | None, ConfigurationError | None]]:
 
 
 def _complaints(location: Location) -> Iterator[tuple[str, str]]:
-    """Yield what makes a directory unsuitable, without opening it."""
+    """Yield a check id and a message for each problem with a data directory, without opening the directory."""
     directory = location.directory
     if directory is None:
         return
@@ -117,15 +121,15 @@ def _complaints(location: Location) -> Iterator[tuple[str, str]]:
 
 
 class LockedCommand(BaseCommand):
-    """A command that is left out while another process runs it.
+    """A management command that is skipped while another process is running it.
 
-    class Command(LockedCommand):
-        def handle(self, *args, **options): ...
+        class Command(LockedCommand):
+            def handle(self, *args, **options): ...
 
     Attributes:
-        lock: its name; None: that of the module.
-        lock_wait: seconds to wait for the other; 0: not at all.
-        held: the lock, while `handle` runs: ask `self.held.lost`, or let writes rest on it.
+        lock: The name of the lock. None means the name of the command's module.
+        lock_wait: The seconds to wait for the other process to finish. 0 means not to wait.
+        held: The held lock while `handle` runs. Check `self.held.lost`, or pass it as the guard of writes.
     """
 
     lock: ClassVar[str | None] = None
@@ -133,7 +137,11 @@ class LockedCommand(BaseCommand):
     held: Any = None
 
     def execute(self, *args: Any, **options: Any) -> Any:
-        """Run the command, unless another process does. Raises CopycatError if the cluster stays unreachable."""
+        """Run the command, unless another process is running it.
+
+        Raises:
+            CopycatError: If the cluster stays unreachable.
+        """
         name = self.lock or type(self).__module__.rpartition(".")[2]
         lock = shared_location().handle(f"django/commands/{name}", DistributedLock)
         with ExitStack() as stack:
@@ -145,13 +153,13 @@ class LockedCommand(BaseCommand):
             return super().execute(*args, **options)
 
     def _acquire(self, lock: DistributedLock, stack: ExitStack) -> Any:
-        """Hold the lock until `stack` closes, and return its grant. Return None if another process has it."""
+        """Acquire the lock until `stack` closes, and return the held lock. Return None if another process holds it."""
         wait = self.lock_wait
         deadline = None
         while True:
             try:
                 return stack.enter_context(lock.hold(timeout=wait))
-            except NoAnswerError:  # the lock may be free: wait through a restart
+            except NoAnswerError:  # the lock may be free, so wait in case the cluster is restarting
                 deadline = deadline or monotonic() + RESTART_SECONDS
                 if monotonic() >= deadline:
                     raise

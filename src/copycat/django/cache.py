@@ -1,17 +1,18 @@
-"""Django's cache, on a DistributedCache: when it is full, what was used longest ago makes room.
+"""A Django cache backend on a DistributedCache, which evicts the least recently used entries when it is full.
 
-Numbers are kept as such, so that all processes count together. Everything else is pickled, which is Django's way: who
-may write there can run code in the workers.
+Integers are stored as integers, so that all processes can increment them atomically. Everything else is pickled, as is
+usual in Django, so anyone who can write to the cache can run code in the workers.
 
-Each operation is written once, as something to await. Django's two methods for it wait, or await. Those that are used
-most are one command, whose future is all that there is to wait for: a task would cost a tenth more.
+Each operation is implemented once, as an awaitable. Django's synchronous method blocks on it, and the asynchronous
+method awaits it. The most common operations return the future of a single command, because a task would cost 10 % more.
 
-A cache may forget anything at any time, but must not serve what was deleted or replaced. While the cluster is
-unreachable, reads miss and deletions raise. A write that fails does not raise. It marks its key in `StaleKeys`, and so
-does `delete`.
+A cache may drop any entry at any time, but must not serve a value that was deleted or replaced. While the cluster is
+unreachable, reads miss and deletions raise. A failed write does not raise. It marks its key in `StaleKeys`, and so does
+a failed `delete`.
 
-A large value is several entries, its `Parts`, and its key holds a reference to them. From level 5, the state
-machine removes the parts with the reference. A client cannot see the level, so deletions and large writes do it too.
+A large value is split into several entries by `Parts`, and its key holds a reference to them. From feature level 5, the
+state machine removes the parts together with the reference. A client cannot see the feature level, so deletions and
+large writes remove the old parts too.
 """
 
 import pickle
@@ -60,27 +61,36 @@ Operation = Callable[..., Awaitable[Any]]
 
 PATH: Final = "django/cache"
 NONE: Final[Any] = None
-"""A miss, where the type of a hit is another."""
+"""None, typed as Any so that it can be the default result of a read of any type."""
 WHOLE_BYTES: Final = (1 << 20) - (8 << 10)
-"""The largest value that is one entry: a command has room for its key, too."""
+"""The largest value that is stored in a single entry. It leaves space for the key in the same command."""
 IN_PARTS: Final = pickle.dumps(None, 5) + b"!"
-"""The beginning of a reference to parts, by which the state machine recognises it. Release 0.8 reads None."""
+"""The prefix by which the state machine recognises an entry that refers to the parts of a large value.
+
+Release 0.8 unpickles such an entry as None.
+"""
 BATCH_BYTES: Final = 2 << 20
-"""The values that `set_many` has in flight, so that no command waits long for the others."""
+"""The approximate limit on the bytes that `set_many` has in flight, so that no command queues for long."""
 READ_ATTEMPTS: Final = 5
-"""How often a large value is read before it counts as a miss, if other processes keep replacing it meanwhile."""
+"""The number of attempts to read a large value that other processes keep replacing, before it counts as a miss."""
 
 
 class Cache(BaseCache):
-    """A cache backend. OPTIONS are `OPEN`, arguments of `copycat.open`; `SOCKET_TIMEOUT`, the seconds that a request
-    waits for a cluster which is away; `LIMIT`, the bytes that it may have on each member; `PATH`, for several caches in
-    one place; and `LIVE_COPY`, whether each process reads from a copy of its own.
+    """A Django cache backend that stores its entries in Copycat.
+
+    It accepts these `OPTIONS`:
+
+    - `OPEN`: Additional arguments for `copycat.open`.
+    - `SOCKET_TIMEOUT`: The seconds that a request waits for an unreachable cluster.
+    - `LIMIT`: The maximum size of the cache on each member, in bytes.
+    - `PATH`: The path of the resource, to keep several caches in one location apart.
+    - `LIVE_COPY`: Whether each process reads from its own local copy of the cache.
     """
 
     _forgiven: tuple[type[CopycatError], ...] = TROUBLE
-    """The errors that are a miss."""
+    """The errors that are logged and treated as a cache miss instead of being raised."""
     _unkept: tuple[type[CopycatError], ...] = (TooLargeError, *TROUBLE)
-    """The errors of a write that leave an entry out."""
+    """The errors after which a write invalidates the entry instead of raising."""
     _has_parts = True
 
     def __init__(self, location: Any, params: dict[str, Any]) -> None:
@@ -94,10 +104,11 @@ class Cache(BaseCache):
         reverse = params.get("REVERSE_KEY_FUNCTION")
         self._reverse_key: Callable[[str], Any] | None = reverse and get_key_func(reverse)
 
-    # -- how a process reaches it --------------------------------------------------------------------------------------
+    # -- running operations
+    # ----------------------------------------------------------------------------------------------
 
     def _entries(self) -> Any:
-        """The handle, whose calls are awaited where it lives."""
+        """Return the asynchronous handle of the cache, or its `LiveCopy` wrapper. Calls must run on Copycat's loop."""
         if self._limit is not None:
             self._location.once(_limit, self._path, self._limit)
         if self._has_copy:
@@ -105,7 +116,7 @@ class Cache(BaseCache):
         return self._location.handle(self._path, Entries)
 
     def _look(self, keys: list[str]) -> dict[str, Stored] | None:
-        """The values that this process has at hand; None: ask for them."""
+        """Return the values of `keys` from the local live copy, or None if they must be read from the cluster."""
         if self._has_copy:
             with suppress(*self._forgiven):
                 found: dict[str, Stored] | None = self._entries().look(keys)
@@ -127,14 +138,13 @@ class Cache(BaseCache):
         return await self._reach(NONE, self._joined, key, value) if _name_in(value) else value
 
     def _call(self, operation: Operation, *arguments: Any, keys: Sequence[str] = (), is_plain: bool = False) -> Any:
-        """Run an operation, and return its result.
-
-        Args: operation: Takes the handle on the entries, and then `arguments`.
+        """Run a cache operation, block until it finishes, and return its result.
 
         Args:
-            arguments: The other arguments of the operation.
-            keys: The keys that it writes or depends on. Their stale entries are removed first.
-            is_plain: Whether it makes one call at a time, which this thread can do without the event loop.
+            operation: Is called with the cache's handle, followed by `arguments`.
+            keys: The keys that the operation writes or depends on. Their stale entries are removed first.
+            allow_direct: Whether the operation makes one call at a time, so that this thread can run it without the
+                event loop.
         """
         entries = self._entries()
         loop = self._location.loop
@@ -152,7 +162,7 @@ class Cache(BaseCache):
     def _wait(
         self, missed: T, operation: Operation, *arguments: Any, keys: Sequence[str] = (), is_plain: bool = False
     ) -> T:
-        """Run an operation as `_call` does, but return `missed` in an outage."""
+        """Run an operation like `_call`, but return `default` instead of raising during an outage."""
         try:
             result: T = self._call(operation, *arguments, keys=keys, is_plain=is_plain)
         except self._forgiven as error:
@@ -167,7 +177,7 @@ class Cache(BaseCache):
         return result
 
     def _write(self, operation: Operation, key: str, *arguments: Any, is_plain: bool = False) -> bool:
-        """Run an operation that outdates the entry of `key`. If it fails, remove that entry, and return False."""
+        """Run an operation that modifies the entry of `key`. If it fails, invalidate the entry and return False."""
         try:
             return bool(self._call(operation, key, *arguments, keys=(key,), is_plain=is_plain))
         except self._unkept as error:
@@ -182,7 +192,10 @@ class Cache(BaseCache):
             return False
 
     def _discard(self, keys: list[str]) -> None:
-        """Remove the entries that a write could not replace: now if possible, as with a full disk, or else later."""
+        """Mark keys as stale after a failed write, and remove their entries now or in the background.
+
+        Immediate removal succeeds if, for example, the write failed because the disk is full.
+        """
         self._stale.add(keys, self._entries)
         self._wait(None, self._stale.remove, keys)
 
@@ -198,7 +211,7 @@ class Cache(BaseCache):
         return stored_key(self.make_and_validate_key(key, version=version))
 
     def _lifetime(self, timeout: Any) -> float | None:
-        """Seconds; None: no limit. What has none left is not written."""
+        """Convert a Django timeout to a TTL in seconds. None means no expiry, and 0 means not to store the value."""
         seconds = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
         return None if seconds is None else stored_ttl(seconds)
 
@@ -236,7 +249,7 @@ class Cache(BaseCache):
             return await entries.touch(key) and await self._set(entries, key, value, lifetime)
 
     async def _set_many(self, entries: Any, values: dict[str, Stored], lifetime: float | None) -> list[str]:
-        """Return the keys of those that could not be written."""
+        """Write the values in batches, and return the keys that could not be written."""
         failed: list[str] = []
         is_outage = False
 
@@ -249,14 +262,17 @@ class Cache(BaseCache):
                 is_outage = is_outage or not isinstance(error, TooLargeError)
 
         for batch in _batches(values):
-            if is_outage:  # a request waits only once
+            if is_outage:  # do not wait for the same outage once per batch
                 failed.extend(batch)
             else:
                 await gather(*map(write, batch))
         return failed
 
     def _left_out(self, keys: list[str], error: Exception) -> list[str]:
-        """These could not be written. They are to be removed, as memcached does: the old values are gone, too."""
+        """Log a failed write unless the value was merely too large, and return `keys` for the caller to invalidate.
+
+        Memcached also drops the old value when a write fails.
+        """
         return keys if isinstance(error, TooLargeError) else self._miss(keys, error)
 
     async def _touch(self, entries: Any, key: str, lifetime: float | None) -> object:
@@ -274,7 +290,7 @@ class Cache(BaseCache):
             return number
         try:
             number = await entries.add_if_present(key, delta)
-        except NotYetSupportedError:  # one may go between these two
+        except NotYetSupportedError:  # the entry may be removed between these two calls
             number = None if await entries.get(key) is None else await entries.add(key, delta)
         return number
 
@@ -300,7 +316,8 @@ class Cache(BaseCache):
 
     async def _ttl(self, entries: Any, key: str) -> float | None:
         seconds: float | None = await entries.ttl(key)
-        # `touch` cannot remove an expiry, and sets FOR_EVER instead. This range recognises that for almost five years.
+        # `touch` cannot remove an expiry, and sets NO_EXPIRY_TTL_SECONDS instead. This range recognises that TTL for
+        # almost five years.
         return None if seconds is None or 0.9 * FOR_EVER < seconds <= FOR_EVER else seconds
 
     async def _persist(self, entries: Any, key: str) -> object:
@@ -318,7 +335,7 @@ class Cache(BaseCache):
         return Parts(self._location.loop, entries)
 
     async def _split(self, entries: Any, put: Any, key: str, value: Any, lifetime: float | None) -> bool:
-        """Write the parts of a value, and have `put` write their name."""
+        """Write a large value in parts, and then store a reference to the parts under `key` by calling `put`."""
         if len(value) > (await entries.figures()).limit_bytes * 0.99:  # parts cost a little more than their bytes
             raise TooLargeError("it would push out all other entries, and then itself")
 
@@ -333,21 +350,25 @@ class Cache(BaseCache):
         return kept
 
     async def _with_old_parts(self, entries: Any, key: str, write: Callable[[], Awaitable[T]]) -> T:
-        """Replace or remove an entry, and then its parts. Below level 5, the state machine leaves them."""
+        """Replace or remove an entry by calling `write`, and then remove the parts of its old value.
+
+        Below feature level 5, the state machine does not remove the parts itself.
+        """
         old, result = await gather(entries.get(key), write())
         if name := _name_in(old):
             await self._parts(entries).remove(name)
         return result
 
     async def _joined(self, entries: Any, key: str, value: Stored | None) -> Any:
-        """Return a value that was found, or the large one for which it stands; None if that lacks a part."""
+        """Return `value`, or the reassembled large value if it refers to parts. Return None if a part is missing."""
         for _ in range(READ_ATTEMPTS):
             if (name := _name_in(value)) is None:
                 return value
             if data := self._copied(name) or await self._parts(entries).read(name):
                 return data
             latest = await entries.get(key)
-            if latest == value:  # a part was evicted: `add` must find no entry either
+            # A part was evicted. Delete the reference too, so that `add` also finds no entry.
+            if latest == value:
                 await self._delete(entries, key)
                 break
             value = latest
@@ -358,12 +379,13 @@ class Cache(BaseCache):
         return {key: value for key, value in joined.items() if value is not None}
 
     def _copied(self, name: str) -> bytes | None:
-        """A large value, if this process has all its parts at hand."""
+        """Reassemble a large value from the local live copy. Return None unless the copy has all its parts."""
         keys = Parts.keys_of(name)
         parts: Any = self._look(keys) or {}
         return b"".join(parts.values()) if len(parts) == len(keys) else None
 
-    # -- Django's names for them, for those who wait, and for those who await ------------------------------------------
+    # -- Django's cache API, synchronous and asynchronous
+    # ----------------------------------------------------------------
 
     def add(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         name = self._key(key, version)
@@ -393,10 +415,10 @@ class Cache(BaseCache):
         nx: bool = False,
         xx: bool = False,
     ) -> bool | None:
-        """Write an entry: with `nx` only if there is none, with `xx` only if there is one, as in django-redis.
+        """Store a value. As in django-redis, `nx` requires that the key is absent, and `xx` that it is present.
 
         Returns:
-            With `nx` or `xx`, whether it was written. Otherwise None, as Django's own backends do.
+            With `nx` or `xx`, whether the value was stored. Otherwise None, like Django's own backends.
         """
         if nx and xx:
             raise ConfigurationError("cache.set takes nx=True or xx=True, but not both")
@@ -415,7 +437,8 @@ class Cache(BaseCache):
     def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         name = self._key(key, version)
         lifetime = self._lifetime(timeout)
-        if lifetime is None:  # if this fails, the entry lives no longer than was asked for
+        # No invalidation is needed if this fails: the entry merely expires earlier than requested.
+        if lifetime is None:
             return bool(self._wait(False, self._touch, name, None, keys=(name,)))
         return self._write(self._touch, name, lifetime)
 
@@ -427,10 +450,10 @@ class Cache(BaseCache):
         return await self._awrite(self._touch, name, lifetime)
 
     def incr(self, key: Any, delta: int = 1, version: int | None = None, *, ignore_key_check: bool = False) -> int:
-        """Add to a number. With `ignore_key_check`, a missing entry counts as 0, as in django-redis."""
+        """Add `delta` to a stored number. With `ignore_key_check`, a missing entry counts as 0, as in django-redis."""
         name = self._key(key, version)
         if _is_counter(delta):
-            with suppress(ApplicationError):  # the value or the sum is not an integer of 64 bits
+            with suppress(ApplicationError):  # the value or the sum is not a 64-bit integer
                 number = self._wait(None, self._incr, name, int(delta), ignore_key_check, keys=(name,), is_plain=True)
                 return _counted(key, number)
         return self._add_in_process(key, name, delta)
@@ -443,7 +466,10 @@ class Cache(BaseCache):
         return await to_thread(self._add_in_process, key, name, delta)
 
     def _add_in_process(self, key: Any, name: str, delta: Any) -> int:
-        """Add numbers that the cluster cannot add, such as floats. As in django-redis, this is not atomic."""
+        """Increment by read-modify-write, for numbers that the cluster cannot add, such as floats.
+
+        As in django-redis, this is not atomic.
+        """
         found = self._found(name)
         if found is None:
             return _counted(key, None)
@@ -456,10 +482,10 @@ class Cache(BaseCache):
         return _counted(key, total if is_written else None)
 
     def delete(self, key: Any, version: int | None = None, prefix: str | None = None) -> bool:
-        """Delete an entry. As in django-redis, `prefix` takes the place of `KEY_PREFIX`.
+        """Delete an entry. As in django-redis, `prefix` overrides `KEY_PREFIX`.
 
-        In an outage this raises, and the entry is still removed later. The session engine `cached_db` needs that: it
-        has deleted its row by then, so a second logout finds no session and deletes nothing.
+        During an outage this method raises, but the entry is still removed later. The session engine `cached_db` needs
+        that: it has already deleted its database row, so a second logout would find no session and delete nothing.
         """
         if prefix is None:
             name = self._key(key, version)
@@ -529,10 +555,11 @@ class Cache(BaseCache):
     async def aclear(self) -> None:
         await self._acall(self._clear)
 
-    # -- what django-redis adds ----------------------------------------------------------------------------------------
+    # -- extensions from django-redis
+    # ------------------------------------------------------------------------------------
 
     def keys(self, search: str, version: int | None = None) -> list[str]:
-        """The keys that match a pattern with `*`, `?` and `[a-c]`, in which a backslash takes away their meaning."""
+        """Return the keys that match a glob pattern with `*`, `?` and `[a-c]`. A backslash escapes a wildcard."""
         pattern = self._pattern(search, version, None)
         beginning = self.make_key("", version)
         reverse = self._reverse_key or (lambda key: key.removeprefix(beginning))
@@ -540,16 +567,17 @@ class Cache(BaseCache):
         return [reverse(_listed(key)) for key in found]
 
     def iter_keys(self, search: str, itersize: int | None = None, version: int | None = None) -> Iterator[str]:
-        """Iterate over `keys`. The servers choose how many travel at once, whatever `itersize` says."""
+        """Iterate over the keys that match a glob pattern. `itersize` is ignored: the servers choose the page size."""
         return iter(self.keys(search, version))
 
     def delete_pattern(
         self, pattern: str, version: int | None = None, prefix: str | None = None, itersize: int | None = None
     ) -> int:
-        """Delete the keys that match, as for `iter_keys`, and return how many.
+        """Delete the keys that match a glob pattern, and return their number.
 
         Args:
-            prefix: in the place of `KEY_PREFIX`.
+            prefix: Overrides `KEY_PREFIX`.
+            itersize: Ignored, as in `iter_keys`.
         """
         count: int = self._call(self._delete_matching, self._pattern(pattern, version, prefix))
         return count
@@ -559,36 +587,36 @@ class Cache(BaseCache):
         return Pattern(self.key_func(pattern, escaped, self.version if version is None else version))
 
     def ttl(self, key: Any, version: int | None = None) -> int | None:
-        """The seconds until an entry expires; 0 if there is none; None if it never does."""
+        """Return the seconds until an entry expires, 0 if the key does not exist, or None if it never expires."""
         milliseconds = self.pttl(key, version)
         return None if milliseconds is None else (milliseconds + 500) // 1000
 
     def pttl(self, key: Any, version: int | None = None) -> int | None:
-        """The same as `ttl`, in milliseconds."""
+        """Like `ttl`, but return milliseconds."""
         name = self._key(key, version)
         seconds: float | None = self._wait(0, self._ttl, name, keys=(name,), is_plain=True)
         return None if seconds is None else round(seconds * 1000)
 
     def expire(self, key: Any, timeout: Any, version: int | None = None) -> bool:
-        """The same as `touch`."""
+        """Set a new timeout for an entry. This is django-redis's name for `touch`."""
         return self.touch(key, timeout, version)
 
     def pexpire(self, key: Any, timeout: Any, version: int | None = None) -> bool:
-        """The same as `expire`, in milliseconds."""
+        """Like `expire`, but with the timeout in milliseconds."""
         is_number = not (timeout is None or timeout is DEFAULT_TIMEOUT or isinstance(timeout, timedelta))
         return self.touch(key, float(timeout) / 1000 if is_number else timeout, version)
 
     def expire_at(self, key: Any, when: datetime | float, version: int | None = None) -> bool:
-        """Have an entry expire at a `datetime` or a Unix time, by the clock of this process."""
+        """Make an entry expire at a `datetime` or Unix time, according to this process's clock."""
         seconds = when.timestamp() if isinstance(when, datetime) else float(when)
         return self.touch(key, seconds - time.time(), version)
 
     def pexpire_at(self, key: Any, when: datetime | float, version: int | None = None) -> bool:
-        """The same as `expire_at`, with a Unix time in milliseconds."""
+        """Like `expire_at`, but with the Unix time in milliseconds."""
         return self.expire_at(key, when if isinstance(when, datetime) else float(when) / 1000, version)
 
     def persist(self, key: Any, version: int | None = None) -> bool:
-        """Have an entry never expire. The result is whether it was to."""
+        """Remove the expiry of an entry. Return whether the entry had one."""
         name = self._key(key, version)
         return bool(self._wait(False, self._persist, name, keys=(name,)))
 
@@ -603,8 +631,10 @@ class Cache(BaseCache):
         *,
         thread_local: bool = True,
     ) -> CacheLock:
-        """A lock among all processes, which takes the options of `CacheLock`. It is no entry: a cache that is full or
-        cleared does not free it."""
+        """Return a lock that is shared by all processes. See `CacheLock` for the options.
+
+        The lock is not a cache entry, so neither eviction nor `clear` releases it.
+        """
         return CacheLock(
             self._location,
             f"{self._path}/locks",
@@ -618,8 +648,10 @@ class Cache(BaseCache):
 
 
 def _limit(location: Location, path: str, limit: int) -> bool:
-    """Have a cache keep to its limit: once a process, because Django makes a cache for each thread. Without room on the
-    disk, it has that limit later."""
+    """Set the size limit of the cache. If the disk is full, the command takes effect later in the background.
+
+    It is called through `Location.once`, because Django creates a cache object for each thread.
+    """
 
     async def keep(entries: Entries) -> None:
         if (await entries.figures()).limit_bytes != limit:
@@ -632,20 +664,26 @@ def _limit(location: Location, path: str, limit: int) -> bool:
 
 
 def stored(value: Any) -> Stored:
-    """Encode a value as it is kept. Made by the thread that calls, for to pickle may ask a database."""
+    """Encode a value for storage: a 64-bit integer stays as it is, and everything else is pickled.
+
+    This must run on the caller's thread, because pickling may query a database.
+    """
     if value.__class__ is int and _is_counter(value):
         return int(value)
     return pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
 
 
 def _is_session(key: object) -> bool:
-    """Whether a key belongs to Django's session engine `cache`. For these keys, `add` raises in an outage: the engine
-    takes False for a collision and tries 10,000 other keys, which would block the request for minutes."""
+    """Whether a key belongs to Django's session engine `cache`.
+
+    For these keys, `add` raises during an outage. The engine would interpret False as a key collision and try 10,000
+    other keys, which would block the request for minutes.
+    """
     return isinstance(key, str) and key.startswith(SESSION_PREFIX)
 
 
 def _is_counter(number: object) -> bool:
-    """Whether the cluster can count with this number."""
+    """Whether `number` is a signed 64-bit integer, which the cluster can increment atomically."""
     return isinstance(number, int) and -1 << 63 <= number < 1 << 63
 
 
@@ -664,12 +702,15 @@ def _batches(values: dict[str, Stored]) -> Iterator[list[str]]:
 
 
 def _name_in(value: Stored | None) -> str | None:
-    """The name of the parts for which this value stands, if it does."""
+    """Return the name of the large value that a stored reference points to, or None if `value` is not a reference."""
     return value[len(IN_PARTS) :].decode() if isinstance(value, bytes) and value.startswith(IN_PARTS) else None
 
 
 def _listed(key: str) -> str:
-    """Return a stored key as `keys` lists it. A long key stays shortened, and finds the same entry in that form."""
+    """Convert a stored key to the form that `Cache.keys` returns.
+
+    A key that was shortened for storage is returned in its shortened form, which addresses the same entry.
+    """
     original = original_key(key)
     return original.text if original.is_complete else key
 

@@ -1,4 +1,4 @@
-"""The copy of a cache that each process keeps with `LIVE_COPY`."""
+"""The local copy of the cache that each process keeps if the option `LIVE_COPY` is set."""
 
 import logging
 from collections import Counter
@@ -19,40 +19,41 @@ Stored = int | bytes
 Entries = DistributedCache[str, Stored]
 
 NEWER_KEYS_MAX: Final = 1000
-"""The maximum number of written keys that a live copy tracks. With more, it answers no read until it has caught up."""
+"""The maximum number of written keys to track. Beyond it, all reads go to the cluster until the copy catches up."""
 EVERYTHING: Final = ""
-"""Stands for all keys, after `clear`. No key of Django is empty."""
+"""A sentinel that marks all keys as written, for example after `clear`. No Django cache key is empty."""
 
 
 class LiveCopy:
-    """A local copy of a cache, which answers reads without a server. Its methods match those of the cache's handle.
+    """A local copy of a cache that serves reads without contacting a server. It has the methods of the cache's handle.
 
-    It is some milliseconds behind. So what this process has written is read from the servers until the copy has it: a
-    view finds what it has just stored. So is everything until there is a copy: a large one takes seconds, and the first
-    request does not wait for it.
+    The copy lags by a few milliseconds. Keys that this process has written are therefore read from the servers until
+    the copy has caught up, so that a view reads its own writes. All keys are read from the servers until the copy is
+    loaded, because loading a large cache takes seconds, and the first request should not wait.
 
-    Any thread may `look`; everything else is awaited on the loop of the Copycat.
+    Any thread may call `read_local`. All other methods must be awaited on Copycat's event loop.
     """
 
     def __init__(self, location: Location, path: str) -> None:
         self._location = location
         self._path = path
         self._tasks = TaskOwner("live copy")
-        self._copy: MapMirror[str, Any] | None = None  # once it is there, until the process ends
-        self._newer: Counter[str] = Counter()  # keys by how many writes the copy may lack
-        self._written: Counter[str] = Counter()  # those of them that are over, and that `_catch_up` has not taken
+        self._copy: MapMirror[str, Any] | None = None  # set once it is loaded, and never closed
+        self._newer: Counter[str] = Counter()  # for each key, the number of writes that the copy may lack
+        # The unsynced writes that have finished, and that `_catch_up` is not yet waiting for.
+        self._written: Counter[str] = Counter()
         self._is_catching_up = False
-        entries = self._entries.with_timeout(None)  # a large copy takes long
+        entries = self._entries.with_timeout(None)  # loading a large cache takes a long time
         location.loop.tell(lambda: self._tasks.start(self._follow(entries)))
 
     @property
     def _entries(self) -> Any:
-        """The handle as it is to be used now."""
+        """The current handle of the distributed cache."""
         return self._location.handle(self._path, Entries)
 
     async def _follow(self, entries: Entries) -> None:
-        """Begin the copy, as soon as every member runs a release that allows for one."""
-        pauses = Backoff(60.0)  # a member may be too old for a copy, and is being upgraded
+        """Load the local copy, and retry every minute until all members run a release that supports mirrors."""
+        pauses = Backoff(60.0)
         while True:
             copy = entries.mirror()
             try:
@@ -63,22 +64,23 @@ class LiveCopy:
             except CopycatError as error:
                 _log.info("a live copy of the cache is tried again in a minute: %s", error)
                 await pauses.pause()
-        self._newer[EVERYTHING] += 1  # until it has what was written before
+        self._newer[EVERYTHING] += 1  # bypass the copy until it contains the writes made so far
         self._copy = copy
         self._settle(EVERYTHING)
 
     def look(self, keys: Collection[str]) -> dict[str, Any] | None:
-        """The values of those keys that have one; None: ask for them."""
+        """Return the locally cached values of `keys`, omitting absent keys, or None if the cluster must be queried."""
         copy = self._copy
         newer = self._newer
         if copy is None:
             return None
-        # Before the copy is read, which only gets newer. EVERYTHING comes last, because it may replace the keys.
+        # Check for unsynced writes before reading the copy, which can only become newer. Check ALL_KEYS last, because
+        # another thread may replace the individual keys with it.
         if newer and (any(key in newer for key in keys) or EVERYTHING in newer):
             return None
         try:
             return {key: value for key in keys if (value := copy.get(key)) is not None}
-        except CopycatError:  # the servers say why
+        except CopycatError:  # fall back to the servers, which report the cause
             return None
 
     def get(self, key: str) -> Awaitable[Any]:
@@ -130,7 +132,7 @@ class LiveCopy:
             self._settle(key)
 
     def _settle(self, key: str) -> None:
-        """A write is over: read it from the copy, once that has it."""
+        """Record that a write to `key` has finished, and start waiting for the local copy to include it."""
         self._written[key] += 1
         if len(self._written) > NEWER_KEYS_MAX:  # in an outage the copy does not catch up, and keys would pile up
             self._newer[EVERYTHING] += 1
@@ -141,7 +143,7 @@ class LiveCopy:
             self._tasks.start(self._catch_up())
 
     async def _catch_up(self) -> None:
-        """Wait until the copy has what was written. If it cannot, the next write tries again."""
+        """Wait until the local copy includes the finished writes. After an error, the next write tries again."""
         written: Counter[str] = Counter()
         try:
             while written := self._written:

@@ -1,7 +1,8 @@
-"""The lock of `cache.lock`: an entry of a map, whose value is the token of its holder.
+"""The lock that `cache.lock` returns. It is stored as a map entry whose value is the holder's token.
 
-It is not a `DistributedLock`, for two reasons. Processes of release 0.9 use the same entries, and must be excluded
-during an upgrade. And in redis-py's interface, a lock with a timeout outlives its process, and another may release it.
+It is not a `DistributedLock`, for two reasons. Processes of release 0.9 use the same entries, and mutual exclusion must
+hold during an upgrade. Also, in redis-py's interface a lock with a timeout outlives its process, and another process
+may release it.
 """
 
 import asyncio
@@ -34,25 +35,24 @@ T = TypeVar("T")
 Locks = DistributedMap[str, str]
 
 RETRY_SECONDS: Final = 0.1
-"""The pause before a release that has failed in the background is sent again."""
+"""The delay before a failed background release of a lock is retried."""
 
 
 class CacheLock:
-    """A lock among all processes, with the interface of redis-py's lock.
+    """A lock that is shared by all processes, with the interface of redis-py's lock.
 
-    A lock without a `timeout` ends with the session of its process: when the process ends, or when the cluster has not
-    heard from it for `session_timeout` (5 seconds), as in a long pause. The holder is not interrupted then. `owned`
-    returns False, and `release` raises LockLostError.
+    A lock without a `timeout` is released when its process's session ends: when the process exits, or when the cluster
+    receives nothing from it for `session_timeout` (5 seconds), as in a long pause. The holder is not interrupted, but
+    `owned` returns False, and `release` raises LockLostError.
 
-    An `acquire` that raises, whatever the reason, leaves the lock free. Calls raise CopycatError while the cluster is
-    unreachable, and `acquire` also does while its disk is full.
-
-    Args: timeout: Seconds after which the lock is free again. None: when it is released, or its session ends.
+    If `acquire` raises for any reason, it does not leave the lock held. Calls raise CopycatError while the cluster is
+    unreachable, and `acquire` also raises while the cluster's disk is full.
 
     Args:
-        sleep: Seconds between two attempts.
+        timeout: Seconds after which the lock expires. With None, it is held until it is released or the session ends.
+        sleep: Seconds between two attempts to acquire the lock.
         blocking: Whether `acquire` waits for the lock.
-        blocking_timeout: Seconds that `acquire` waits. None: no limit.
+        blocking_timeout: Seconds that `acquire` waits. None means no limit.
         thread_local: Whether only the thread that acquired the lock can release it.
     """
 
@@ -84,7 +84,11 @@ class CacheLock:
         return self._location.handle(self._path, Locks)
 
     def __enter__(self) -> Self:
-        """Acquire the lock. Raises LockTimeoutError."""
+        """Acquire the lock.
+
+        Raises:
+            LockTimeoutError: If the lock did not become free in time.
+        """
         if not self._acquire(self.sleep, self.blocking_timeout if self.blocking else 0, None, is_scoped=True):
             raise LockTimeoutError(f"the lock {self.name!r} has another holder")
         return self
@@ -104,7 +108,12 @@ class CacheLock:
         blocking_timeout: float | None = None,
         token: str | bytes | None = None,
     ) -> bool:
-        """Take the lock, and return whether that succeeded in time. `token` is for `do_release` in another process."""
+        """Acquire the lock, and return whether that succeeded in time.
+
+        Args:
+            token: The value that identifies the holder. Another process can pass it to `do_release`. The default is
+                random.
+        """
         pause = self.sleep if sleep is None else _checked("sleep", sleep)
         seconds = self.blocking_timeout if blocking_timeout is None else _checked("blocking_timeout", blocking_timeout)
         if not (self.blocking if blocking is None else blocking):
@@ -132,7 +141,7 @@ class CacheLock:
         return True
 
     def _wait_until_free(self, pause: float, deadline: float) -> bool:
-        """Poll with queries, which cost no write. Returns False at the deadline."""
+        """Poll until the lock is free, using queries to avoid writes. Return False if the deadline passes first."""
         while (rest := deadline - monotonic()) > 0:
             time.sleep(min(pause, rest))
             if not self.locked():
@@ -140,7 +149,11 @@ class CacheLock:
         return False
 
     def release(self) -> None:
-        """Free the lock. Raises LockLostError if this does not hold it, as when its `timeout` is over."""
+        """Release the lock.
+
+        Raises:
+            LockLostError: If this object does not hold the lock, for example because its `timeout` has expired.
+        """
         token = self._token()
         abandon = getattr(self.local, "abandon", None)
         held = self.local.token
@@ -153,24 +166,32 @@ class CacheLock:
             raise self._lost()
 
     def do_release(self, token: str | bytes) -> None:
-        """Free the lock if it was acquired with this token, as `release` does. After an outage it is freed, too."""
+        """Release the lock if it was acquired with `token`. During an outage, the release is retried in the background.
+
+        Raises:
+            LockLostError: If the lock is not held with this token.
+        """
         released = self._location.loop.start(_release, self._locks, self.name, _stored_token(token))
         if not released.get():
             raise self._lost()
 
     def locked(self) -> bool:
-        """Whether it has a holder."""
+        """Return whether any process holds the lock."""
         return self._location.loop.call(self._locks.contains_key, self.name)
 
     def owned(self) -> bool:
-        """Whether this is its holder."""
+        """Return whether this object holds the lock."""
         if getattr(self.local, "token", None) is None:
             return False
         holder: str | None = self._location.loop.call(self._locks.get, self.name)
         return holder == self._token()
 
     def extend(self, additional_time: float, replace_ttl: bool = False) -> bool:
-        """Hold the lock for more seconds, which count from now with `replace_ttl`. Raises LockLostError."""
+        """Add seconds to the lock's remaining time, or replace the remaining time if `replace_ttl` is true.
+
+        Raises:
+            LockLostError: If this object does not hold the lock.
+        """
         if self.timeout is None:
             raise ConfigurationError(f"the lock {self.name!r} has no timeout that could be extended")
         token = self._token()
@@ -187,7 +208,7 @@ class CacheLock:
         return True
 
     def reacquire(self) -> bool:
-        """Have its `timeout` begin again, as `extend` does."""
+        """Reset the lock's remaining time to its full `timeout`."""
         return self.extend(self.timeout or 0, replace_ttl=True)
 
     def _token(self) -> str:
@@ -203,7 +224,7 @@ class CacheLock:
 
 
 class _Acquisition:
-    """The attempts of one `acquire`. If the caller is interrupted, `abandon` undoes the last attempt."""
+    """The state of one `CacheLock.acquire` call. If the caller is interrupted, `abandon` undoes the last attempt."""
 
     def __init__(self, loop: Loop, name: str, token: str | None, timeout: float | None) -> None:
         self.token = token or uuid4().hex
@@ -240,20 +261,21 @@ class _Acquisition:
             has_failed = getattr(error, "outcome", None) is Outcome.NOT_APPLIED if error else not inserted.result()
             if has_failed:
                 return
-        elif not self._is_token_unique:  # the present holder may have the same token, so only the result can tell
+        # The current holder may have the same token, so wait for the result to see whether this attempt succeeded.
+        elif not self._is_token_unique:
             inserted.add_done_callback(lambda _: self._undo())
             return
         _release_in_background(locks, self._name, self.token)
 
 
 def _release(locks: Locks, name: str, token: str) -> Future[bool]:
-    """Remove a lock's entry. After an error, the removal continues in the background. Called on the loop."""
+    """Remove a lock's entry, and keep retrying in the background after an outage. This runs on the event loop."""
 
     def repeat_after_failure(removed: Future[bool]) -> None:
-        # This also covers a lost session, with which a lock that has a timeout does not end.
+        # Retry after a lost session too, because a lock with a timeout outlives its session.
         if removed.cancelled() or not isinstance(removed.exception(), TROUBLE):
             return
-        if locks.default_timeout is None:  # a client that is overloaded refuses at once, again and again
+        if locks.default_timeout is None:  # delay, because an overloaded client would fail in a tight loop
             asyncio.get_running_loop().call_later(RETRY_SECONDS, _release_in_background, locks, name, token)
         else:
             _release_in_background(locks, name, token)

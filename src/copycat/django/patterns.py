@@ -1,4 +1,4 @@
-"""Redis's patterns of keys, for `keys` and `delete_pattern`."""
+"""Redis-style glob patterns for `Cache.keys` and `Cache.delete_pattern`."""
 
 import re
 
@@ -6,10 +6,10 @@ from copycat.plugins import key_text, original_key, stored_key, stored_prefix
 
 
 class Pattern:
-    """A pattern with `*`, `?` and `[a-c]`, in which a backslash escapes the next character.
+    """A glob pattern with `*`, `?` and `[a-c]`, in which a backslash escapes the next character.
 
     Attributes:
-        prefix: The text with which every stored key that matches begins.
+        prefix: A common prefix of all stored keys that match.
     """
 
     def __init__(self, pattern: str) -> None:
@@ -28,7 +28,7 @@ class Pattern:
         self._expression = re.compile("".join(self._expressions), re.DOTALL)
 
     def matches(self, stored: str) -> bool:
-        """Whether a stored key is known to match. Of a key that was shortened, only the beginning is known."""
+        """Whether a stored key certainly matches. If a long key was shortened for storage, only its prefix is known."""
         if self._only_key is not None:
             return stored == self._only_key
         original = original_key(stored)
@@ -36,7 +36,10 @@ class Pattern:
         return is_decidable and self._expression.fullmatch(original.text) is not None
 
     def may_match(self, stored: str) -> bool:
-        """Whether a stored key matches, or was shortened and could. A cache may delete too much, but not too little."""
+        """Whether a stored key matches, or was shortened for storage and might match.
+
+        Deletion uses this test, because a cache may safely delete too much, but not too little.
+        """
         original = original_key(stored)
         if original.is_complete or self._only_key is not None:
             return self.matches(stored)

@@ -1,4 +1,4 @@
-"""Django's sessions, in a map of their own: it has no limit, so a full cache logs no user out."""
+"""Django's session engine. Sessions have their own map without a size limit, so cache eviction logs no user out."""
 
 import logging
 from collections.abc import Iterator
@@ -21,7 +21,7 @@ Sessions = DistributedMap[str, Stored]
 
 
 class SessionStore(CachedSessionStore):
-    """The session store for `SESSION_ENGINE = "copycat.django"`. A session goes when it expires, by itself."""
+    """The session store for `SESSION_ENGINE = "copycat.django"`. Expired sessions are removed automatically."""
 
     cache_key_prefix = ""
 
@@ -30,8 +30,10 @@ class SessionStore(CachedSessionStore):
         self._cache = SessionCache()
 
     def load(self) -> dict[str, Any]:
-        """Load the session. Trouble is raised: Django's own method takes it for the end of the session, and then has
-        the browser forget its cookie."""
+        """Load the session data, and raise if the cluster is unavailable.
+
+        Django's own method would treat an outage as an expired session, and make the browser delete its cookie.
+        """
         if self.session_key is not None:
             with _ended_by_others():
                 if (found := self._cache.get(self.cache_key)) is not None:
@@ -40,7 +42,7 @@ class SessionStore(CachedSessionStore):
         return {}
 
     async def aload(self) -> dict[str, Any]:
-        """Load the session, as `load` does."""
+        """Load the session data asynchronously. See `load`."""
         if self.session_key is not None:
             with _ended_by_others():
                 if (found := await self._cache.aget(self.cache_key)) is not None:
@@ -50,12 +52,12 @@ class SessionStore(CachedSessionStore):
 
     @classmethod
     def clear_expired(cls) -> None:
-        """Nothing to clear."""
+        """Do nothing, because expired sessions are removed automatically."""
 
 
 @contextmanager
 def _ended_by_others() -> Iterator[None]:
-    """A key that no session has, or what cannot be read, is the end of a session."""
+    """Suppress errors from an invalid key or unreadable data, so that a new session starts. Outage errors propagate."""
     try:
         yield
     except TROUBLE:
@@ -65,17 +67,18 @@ def _ended_by_others() -> Iterator[None]:
 
 
 class SessionCache(Cache):
-    """The cache that Django's own session store takes. A session that is not kept is an error."""
+    """The cache backend behind `SessionStore`. Unlike `Cache`, it raises if a read or write fails."""
 
     _forgiven = _unkept = ()
-    _has_parts = False  # those that a small session replaces would stay, for a map drops nothing
+    # A map never evicts, so the parts of a large session would leak when a small session replaced it.
+    _has_parts = False
 
     def __init__(self) -> None:
         super().__init__("/", {"TIMEOUT": None})
         self._location = shared_location(is_for_requests=True)
 
     def make_key(self, key: str, version: int | None = None) -> str:
-        """A session has the key that its cookie says."""
+        """Return the session key unchanged, without a prefix or version."""
         return key
 
     def _entries(self) -> Any:

@@ -1,11 +1,11 @@
-"""Keys whose entries are stale, because a write of this process could not replace them.
+"""Tracks the cache keys whose entries are stale because a write from this process failed.
 
-`cache.set` does not raise in an outage, so the old value would be served again when the cluster is back. The process
-therefore remembers the key, reads it as a miss, and removes the entry as soon as it can.
+`cache.set` does not raise during an outage, so the old value would be served again when the cluster is back. The
+process therefore remembers the key, treats reads of it as misses, and removes the entry as soon as it can.
 
-A removal must never delete a later write. Two rules ensure that. A write waits until its key is no longer stale. And
-`remove` chooses its keys and submits their commands in one step of the event loop, so the session orders each removal
-before any write that finds the key removed.
+A removal must never delete a later write. Two rules ensure that. First, a write waits until its key is no longer stale.
+Second, `remove` chooses its keys and submits their commands in one event-loop step, so the session orders each removal
+before any write that sees the key as no longer stale.
 """
 
 import atexit
@@ -24,15 +24,18 @@ from copycat.util.waiting import Backoff
 _log = logging.getLogger(__name__)
 
 BATCH_SIZE: Final = 500
-"""The commands that a bulk call has in flight: a few milliseconds of work for a server."""
+"""The maximum number of commands that a bulk call has in flight: a few milliseconds of work for a server."""
 MEMORY_BYTES_MAX: Final = 4 << 20
-"""The memory for the stale keys of one cache, enough for about 25,000 short keys. Beyond it, every key is stale."""
+"""The memory limit for one cache's stale keys, about 25,000 short keys. Beyond it, all keys count as stale."""
 OVERHEAD_BYTES: Final = 128
 """The memory that each key needs in addition to its characters."""
 
 
 class StaleKeys:
-    """The stale keys of one cache in this process. Any thread may use it; `remove` is awaited on the event loop."""
+    """The keys of one cache whose old values must not be served, because this process failed to overwrite them.
+
+    It is thread-safe, but `remove` must be awaited on the event loop.
+    """
 
     def __init__(self, location: Location, path: str) -> None:
         self._location = location
@@ -40,7 +43,7 @@ class StaleKeys:
         self.reset()
 
     def reset(self) -> None:
-        """Forget all keys, and the thread that removes their entries."""
+        """Clear the stale keys, and reset the lock and the state of the retry thread, as is needed after a fork."""
         self._lock = threading.Lock()
         # A removal compares these marks to notice that another write has failed while it was in flight.
         self._marks: dict[str, object] = {}
@@ -50,7 +53,7 @@ class StaleKeys:
 
     @staticmethod
     def of(location: Location, path: str) -> "StaleKeys":
-        """Return the instance that all threads share. Unlike `Location.once`, this needs no open location."""
+        """Return the process-wide instance for a cache. Unlike `Location.once`, this does not open the location."""
         key = location.identity, path
         return _instances.get(key) or _instances.setdefault(key, StaleKeys(location, path))
 
@@ -58,11 +61,14 @@ class StaleKeys:
         return key in self._marks or self._overflow_mark is not None  # `add` sets the mark before it drops the keys
 
     def has_any(self, keys: Iterable[str]) -> bool:
-        """Whether one of these keys is stale."""
+        """Whether any of `keys` is stale."""
         return not self._is_empty and any(key in self for key in keys)
 
     def snapshot(self) -> list[str]:
-        """Return the keys for which `remove` leaves nothing stale. After an overflow, any key does that."""
+        """Return the keys to pass to `remove` in order to remove all stale entries.
+
+        After the memory limit was exceeded, `remove` clears the whole cache, so one dummy key is returned.
+        """
         with self._lock:
             return list(self._marks) if self._overflow_mark is None else [""]
 
@@ -73,10 +79,9 @@ class StaleKeys:
     def add(self, keys: Iterable[str], entries: Callable[[], Any]) -> None:
         """Mark keys as stale, and remove their entries in the background.
 
-        Args: keys: The keys, as they are stored.
-
         Args:
-            entries: Returns the handle on the cache, and opens the location if necessary.
+            keys: The keys in their stored form.
+            entries: Returns the handle of the cache, and opens the location if necessary.
         """
         mark = object()
         with self._lock:
@@ -98,10 +103,10 @@ class StaleKeys:
                 self._is_retrying = False
 
     async def remove(self, entries: Any, keys: Collection[str]) -> None:
-        """Remove the entries of those keys that are stale. After an overflow, clear the cache.
+        """Remove the stale entries among `keys`. If there were too many stale keys to track, clear the whole cache.
 
         Raises:
-            CopycatError: The cluster is unreachable or refuses. The keys that were not removed stay stale.
+            CopycatError: If the cluster is unreachable or refuses. The keys that were not removed stay stale.
         """
         if (overflow_mark := self._overflow_mark) is not None:
             await entries.clear()
@@ -152,7 +157,7 @@ class StaleKeys:
                 count = BATCH_SIZE
         except (*TROUBLE, ClosedError) as error:
             _log.debug("%s: stale entries of %r stay: %s", self._location.setting, self._path, error)
-        except (CopycatError, OSError) as error:  # such as a missing right, which an operator may still grant
+        except (CopycatError, OSError) as error:  # such as a missing permission, which an operator may still grant
             self._location.tell("the cache keeps old values that could not be replaced", error)
 
 
@@ -164,7 +169,7 @@ _instances: Final[dict[tuple[object, str], StaleKeys]] = {}
 
 
 def _reset_after_fork() -> None:
-    """The parent removes its own stale entries, and one of its threads may have held a lock."""
+    """Reset all instances in a forked child: the parent removes its own stale entries, and may have held a lock."""
     for instance in _instances.values():
         instance.reset()
 
