@@ -1,6 +1,6 @@
-"""Programs written for etcd run on a Copycat cluster unchanged.
+"""An etcd-compatible gateway, which lets programs written for etcd run unchanged on a Copycat cluster.
 
-`copycat server ... --etcd 127.0.0.1:2379` answers them on a member, `Etcd(cc)` in a service of your own.
+`copycat server ... --etcd 127.0.0.1:2379` serves it on a member. `Etcd(cc)` embeds it in your own service.
 """
 
 from typing import TYPE_CHECKING

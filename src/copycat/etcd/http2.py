@@ -1,10 +1,10 @@
-"""The server's side of gRPC: each request is a stream of messages, and so is its answer. h2 speaks HTTP/2 for it.
+"""A gRPC server on top of the h2 library. Each request and each response is a stream of messages.
 
-What a turn of the event loop has to send leaves in one write at its end.
+All data that one event-loop iteration produces for a connection is sent in a single write.
 
-h2 is written for any use of HTTP/2, and half of what a call costs is in it. But all calls of gRPC are alike, and so are
-the answers. So headers that come again are not read again, those of answers are encoded once, and what is sent is
-counted here, as h2 would: see `Http2Connection`.
+h2 is a general-purpose library, and accounts for half the cost of a call. But all gRPC requests look alike, and so do
+the responses. This module therefore caches decoded request headers, encodes response headers only once, and does the
+flow-control accounting for sent data itself. See `Http2Connection`.
 
 Source: gRPC, "gRPC over HTTP2"; RFC 9113, "HTTP/2", §4.1, §5.2, §6.1 and §6.2; RFC 7541, "HPACK", §2.2.
 """
@@ -45,46 +45,53 @@ from copycat.util.tasks import TaskOwner
 _log = logging.getLogger(__name__)
 
 MESSAGE_BYTES_MAX: Final = 2 << 20
-"""Of one message that comes."""
+"""The maximum size of an incoming gRPC message."""
 
 PREFIX_BYTES: Final = 5
-"""Of each message: whether it is compressed, and how long it is."""
+"""The size of the prefix of every gRPC message, which holds a compression flag and the length."""
 
 ANSWER_BYTES_MAX: Final = (1 << 32) - 1
-"""The largest length that the prefix can state."""
+"""The largest message length that fits into gRPC's four-byte length prefix."""
 
 WRITE_BYTES: Final = 64 << 10
-"""So much is written before the end of the turn, so that a full transport stops those who send."""
+"""The amount of queued data that is written immediately, so that a full transport can pause the senders."""
 
 STREAM_BYTES: Final = MESSAGE_BYTES_MAX + PREFIX_BYTES
-"""So much a client may send of a request before something of it was taken."""
+"""The flow-control window of a stream: the bytes that a client may send before the handler consumes any."""
 
 WAITING_BYTES_MAX: Final = 64 << 20
-"""So much of all requests of a connection may wait, and so much of what is answered."""
+"""The limit on a connection's buffered request bytes, and separately on its buffered response bytes."""
 
 CONNECTION_BYTES: Final = 16 << 20
-"""So much a client may send before it has leave for more, which it gets after half of that."""
+"""The flow-control window of a connection. It is replenished each time the client has used half of it."""
 
 RESETS_MAX: Final = 20_000
-"""Requests taken back before they were answered, less those that were answered. Who takes back more is hung up on."""
+"""The limit on streams that a client resets, minus those that complete. Beyond it, the connection is closed.
+
+This protects against a client that floods the server with requests and cancels them.
+"""
 
 SILENCE_SECONDS: Final = 30.0
-"""After so long without a word a client is pinged, and after twice as long it is gone, and what it watched ends."""
+"""The idle time after which a client is pinged. After twice this time it is disconnected, and its watches end."""
 
 STALLED_SECONDS: Final = 2.0
-"""A client that has read no answer for so long gets no further ones once WAITING_BYTES_MAX of them wait."""
+"""How long a client may read nothing before further responses fail, if BUFFERED_BYTES_MAX are already waiting."""
 
 UNFINISHED_BYTES_MAX: Final = 2 << 20
-"""Of a frame, or of the frames that carry the headers of one call. h2 checks the size of a frame only at its end."""
+"""The maximum size of an incomplete frame or header block. h2 checks a frame's size only once it is complete."""
 
 TOO_LONG: Final = b"too-long"
-"""A header that stands for all those of a call that has more than HEADER_BYTES_MAX, and is refused."""
+"""A header name that replaces the headers of a call if they exceed HEADER_BYTES_MAX, so that the call is refused."""
 
 Headers = Sequence[tuple[bytes, bytes]]
 
 
 class KnownHeaders:
-    """Headers that are sent often. `block`: as HPACK has them, whatever was sent before."""
+    """Frequently sent headers, which are HPACK-encoded only once.
+
+    Attributes:
+        block: The encoded headers. They do not use the dynamic table, so they are valid on any connection at any time.
+    """
 
     def __init__(self, headers: Headers) -> None:
         self.headers = headers
@@ -99,12 +106,13 @@ _PLAIN: Final = "".join(map(chr, range(0x20, 0x7F))).replace("%", "")
 
 
 class GrpcStream:
-    """One request.
+    """One gRPC call on an HTTP/2 connection.
 
-    `answer` sends the only response, and `send` one of a stream of responses.
+    A handler reads the request with `read_message` or `read_messages`. `respond` sends a unary response, and `send`
+    sends one message of a streaming response.
 
     Args:
-        scope: as ASGI describes it. Its messages come by `message` and `messages`.
+        scope: The request's metadata, as an ASGI scope.
     """
 
     __slots__ = (
@@ -116,18 +124,22 @@ class GrpcStream:
         self.scope = scope
         self.id = id_
         self.task: asyncio.Task[None] | None = None
-        self.has_begun = False  # something was answered
-        self.is_whole = False  # nothing more comes
-        self.waiting = 0  # bytes that came and were not taken
+        self.has_begun = False
+        self.is_whole = False
+        self.waiting = 0  # received, but not yet consumed by the handler
         self._connection = connection
-        self._received = 0  # bytes
+        self._received = 0
         self._part = bytearray()
         self._whole: deque[bytes] = deque()
         self._news: asyncio.Future[None] | None = None
-        self._turn = asyncio.Lock()  # one message after the other, however long each takes
+        self._turn = asyncio.Lock()  # keeps the frames of concurrent messages from interleaving
 
     def take(self, data: bytes) -> None:
-        """More of what the client sends. Raises CallError for what is no message."""
+        """Buffer data that was received from the client, and extract any complete messages.
+
+        Raises:
+            CallError: If a message is compressed or too large.
+        """
         part = self._part
         part += data
         self._received += len(data)
@@ -146,7 +158,7 @@ class GrpcStream:
             del part[:end]
 
     def end(self) -> None:
-        """The client has sent all."""
+        """Record that the client has finished sending its request."""
         self.is_whole = True
         self._wake()
 
@@ -155,15 +167,24 @@ class GrpcStream:
             self._news.set_result(None)
 
     async def message(self) -> bytes:
-        """The only message, once the client has sent all; b"" without one. Who is answered sooner may take that for an
-        error. Raises CallError if the request stalls, or ends in the middle of a message."""
+        """Wait until the client has finished sending, and return the call's only message, or b"" if it sent none.
+
+        Waiting for the end matters, because some clients treat an earlier response as an error.
+
+        Raises:
+            CallError: If the request stalls, or ends in the middle of a message.
+        """
         if not self.is_whole:
             await self._wait_for_rest(lambda: self.is_whole)
         self._check_end()
         return self._next() if self._whole else b""
 
     async def messages(self) -> AsyncIterator[bytes]:
-        """All that come, each as soon as it is whole. Any time may pass between two. Raises as `message`."""
+        """Yield each request message as soon as it is complete. There is no time limit between messages.
+
+        Raises:
+            CallError: If the request stalls or ends in the middle of a message.
+        """
         while self._whole or not self.is_whole:
             if self._whole:
                 yield self._next()
@@ -178,7 +199,11 @@ class GrpcStream:
             raise CallError(Code.INVALID_ARGUMENT, "grpc: the request ends in the middle of a message")
 
     async def _wait_for_rest(self, has_arrived: Callable[[], bool]) -> None:
-        """Wait for the rest of what the client has begun to send. Raises CallError if it stalls."""
+        """Wait for the rest of a partly received request, until `has_arrived` returns True.
+
+        Raises:
+            CallError: If the client sends too slowly.
+        """
         try:
             while not has_arrived():
                 enough = self._received + PROGRESS_BYTES
@@ -194,12 +219,12 @@ class GrpcStream:
         return message
 
     async def _wait(self) -> None:
-        """Wait for more of it, or its end."""
+        """Wait until more request data arrives, or the client finishes sending."""
         self._news = asyncio.get_running_loop().create_future()
         await self._news
 
     async def send(self, message: bytes) -> None:
-        """Answer with one more message. Waits while the client does not read."""
+        """Send one message of a streaming response. Wait while the client is not reading."""
         async with self._turn:
             if len(message) <= WRITE_BYTES:
                 await self._connection.send(self, _prefix(len(message)) + message)
@@ -208,11 +233,19 @@ class GrpcStream:
                 await self._connection.send(self, message)
 
     async def answer(self, message: bytes) -> None:
-        """Answer with the only message. Raises CallError if the client does not read it."""
+        """Send the response of a unary call.
+
+        Raises:
+            CallError: If the client does not read the response.
+        """
         await self.answer_in_pieces(len(message), (message,))
 
     async def answer_in_pieces(self, size: int, pieces: Iterable[bytes]) -> None:
-        """Answer with the only message, which has `size` bytes in at least one piece. Raises as `answer`."""
+        """Send the response of a unary call, given as one or more chunks that total `size` bytes.
+
+        Raises:
+            CallError: If the response is too large for gRPC, or the client does not read it.
+        """
         if size > ANSWER_BYTES_MAX:
             raise CallError(Code.RESOURCE_EXHAUSTED, f"gRPC cannot send {size:,} bytes at once: use limit")
         rest = iter(pieces)
@@ -227,8 +260,12 @@ Serve = Callable[[GrpcStream], Coroutine[Any, Any, None]]
 
 
 class GrpcConnection(asyncio.Protocol):
-    """serve: answers a request; what it raises the client gets. principal: whose certificate the client has.
-    connections: has this one as long as it is open.
+    """The server side of one HTTP/2 connection that carries gRPC calls.
+
+    Args:
+        serve: Handles one call. An exception that it raises becomes the call's error status.
+        principal: The identity in the client's certificate, if any.
+        connections: The set of open connections. This connection adds and removes itself.
     """
 
     def __init__(self, serve: Serve, principal: Principal | None, connections: set[Any]) -> None:
@@ -241,24 +278,24 @@ class GrpcConnection(asyncio.Protocol):
         self._h2 = Http2Connection(STREAM_BYTES)
         self._streams: dict[int, GrpcStream] = {}
         self._scope: Scope = {}
-        self._room: asyncio.Future[None] | None = None  # for those who wait until they may send
-        self._is_full = False  # the client reads nothing
+        self._room: asyncio.Future[None] | None = None  # resolved when blocked senders may try again
+        self._is_full = False
         self._is_ending = False
         self._will_write = False
-        self._unwritten = 0  # bytes of messages that wait for that
-        self._heard = 0  # bytes for which the client has not got leave for others
-        self._waiting = 0  # bytes that came, of all streams
+        self._unwritten = 0  # message bytes that wait for the next write
+        self._heard = 0
+        self._waiting = 0  # summed over all streams
         self._resets = 0
-        self._silences = 0  # looks since it said something
+        self._silences = 0  # keep-alive checks since the client last sent data
         self._timer: asyncio.TimerHandle | None = None
-        self._unfinished = 0  # bytes that came since the last whole frame
-        self._frame_timer: asyncio.TimerHandle | None = None  # while there are such bytes
-        self._unread = 0  # bytes of the answers that wait for the client to read
-        self._read_at = 0.0  # when one of those last made progress, or the first began to wait
+        self._unfinished = 0  # received since the last complete frame
+        self._frame_timer: asyncio.TimerHandle | None = None  # set while a frame is incomplete
+        self._unread = 0  # total size of the unary responses that wait for the client to read
+        self._read_at = 0.0  # when a waiting response last advanced, or the first started to wait
 
     @property
     def is_established(self) -> bool:
-        """Whether the client has sent the preface of HTTP/2, and a frame."""
+        """Whether the client has sent the HTTP/2 preface and at least one frame."""
         return self._h2.frames_received > 0
 
     @property
@@ -269,7 +306,7 @@ class GrpcConnection(asyncio.Protocol):
     # -- the connection ------------------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.transport = transport  # type: ignore[assignment]  # of a stream
+        self.transport = transport  # type: ignore[assignment]  # always a stream transport
         self._connections.add(self)
         self._scope = {
             "type": "http",
@@ -296,7 +333,7 @@ class GrpcConnection(asyncio.Protocol):
         self._tasks.cancel_all()
 
     def _look(self) -> None:
-        """Whether the client is still there: watches of one that vanished would last forever."""
+        """Ping an idle client, and disconnect it if it stays silent, so that its watches do not last forever."""
         if self._silences == 2:
             _log.info("a client of etcd has vanished: %s", self._scope["client"])
             self.transport.abort()
@@ -308,7 +345,7 @@ class GrpcConnection(asyncio.Protocol):
         self._timer = self._loop.call_later(SILENCE_SECONDS, self._look)
 
     def shutdown(self) -> None:
-        """Take no more requests, and hang up when those under way are answered."""
+        """Refuse new requests, and close the connection once the requests in flight have finished."""
         self._is_ending = True
         self._end_if_done()
 
@@ -321,13 +358,14 @@ class GrpcConnection(asyncio.Protocol):
         self._close()
 
     def _close(self) -> None:
-        """Send what there is, and hang up: h2 takes and gives nothing more."""
+        """Flush the pending data, cancel all calls and close the transport, after h2 has closed the connection."""
         self._write()
         self._streams.clear()
         self._tasks.cancel_all()
         self.transport.close()
 
-    # -- what comes ----------------------------------------------------------------------------------------------------
+    # -- receiving
+    # -------------------------------------------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
         self._silences = 0
@@ -335,7 +373,7 @@ class GrpcConnection(asyncio.Protocol):
         try:
             for event in self._h2.receive_data(data):
                 self._take(event)
-        except ProtocolError as error:  # h2 has told the client
+        except ProtocolError as error:  # h2 has already queued a GOAWAY frame
             _log.info("a client of etcd speaks no gRPC, and is hung up on: %s: %r", self._scope["client"], error)
             self._close()
         else:
@@ -348,7 +386,10 @@ class GrpcConnection(asyncio.Protocol):
                 self._unfinished = 0
 
     def _wait_for_frame(self, size: int) -> None:
-        """Limit the size and time of a frame, of which `size` more bytes came. Headers count as one frame."""
+        """Count `size` more bytes of an incomplete frame, and abort the connection if it is too large or too slow.
+
+        A header block counts as one frame.
+        """
         self._unfinished += size
         if self._unfinished > UNFINISHED_BYTES_MAX:
             self.transport.abort()
@@ -391,7 +432,7 @@ class GrpcConnection(asyncio.Protocol):
         stream = self._streams[event.stream_id] = GrpcStream(self, event.stream_id, scope)
         if (TOO_LONG, b"") in headers:
             text = f"the headers of this call have more than {HEADER_BYTES_MAX >> 10} KiB"
-            # Later, for what came with them is not taken yet.
+            # Refuse in the next iteration, because the frames that arrived with the headers are not processed yet.
             self._loop.call_soon(self._refuse, stream, CallError(Code.RESOURCE_EXHAUSTED, text))
             return
         stream.task = self._tasks.start(self._answer(stream), name="request")
@@ -403,7 +444,7 @@ class GrpcConnection(asyncio.Protocol):
             self._heard = 0
         stream = self._streams.get(event.stream_id)
         if stream is None:
-            return  # it was answered already
+            return  # the call has already finished
         size = len(event.data)
         stream.waiting += size
         self._waiting += size
@@ -417,7 +458,7 @@ class GrpcConnection(asyncio.Protocol):
             self._refuse(stream, error)
 
     def taken(self, stream: GrpcStream, size: int) -> None:
-        """Note that so much of a stream waits no longer."""
+        """Record that a handler has consumed `size` bytes of a stream, and extend the stream's flow-control window."""
         if stream.id in self._streams:
             stream.waiting -= size
             self._waiting -= size
@@ -425,7 +466,8 @@ class GrpcConnection(asyncio.Protocol):
                 self._h2.increment_flow_control_window(size, stream.id)
                 self._write_soon()
 
-    # -- what goes -----------------------------------------------------------------------------------------------------
+    # -- sending
+    # ---------------------------------------------------------------------------------------------------------
 
     async def _answer(self, stream: GrpcStream) -> None:
         try:
@@ -446,7 +488,7 @@ class GrpcConnection(asyncio.Protocol):
             return
         self._drop(stream)
         self._h2.send_headers_of(stream.id, trailers, ends=True)
-        if not stream.is_whole:  # the rest is not read
+        if not stream.is_whole:  # the client need not send the rest of the request
             self._h2.reset_stream(stream.id)
         self._write_soon()
         self._end_if_done()
@@ -456,20 +498,21 @@ class GrpcConnection(asyncio.Protocol):
         self._waiting -= stream.waiting
 
     async def send(self, stream: GrpcStream, data: bytes) -> None:
-        """Send this, as far as the client reads, and wait for it with the rest."""
+        """Send all of `data` on a stream, and wait without a time limit whenever flow control blocks it."""
         at = 0
         while (at := self._send_from(stream, data, at)) < len(data):
             await self._wait_for_room()
 
     async def send_answer(self, stream: GrpcStream, size: int, pieces: Iterable[bytes]) -> None:
-        """Send the only answer of a call, of `size` bytes, as `send` does.
+        """Send a unary response of `size` bytes, and fail if the client stops reading.
 
-        A watch may wait for its client for any time. Answers may not: each of 10,000 calls could hold megabytes.
+        A watch may wait for its client indefinitely, but a unary response must not, because each of 10,000 calls could
+        hold megabytes of memory.
 
         Raises:
-            CallError: The client does not read.
+            CallError: If the client does not read.
         """
-        patience: float | None = None  # until the answer first has to wait
+        patience: float | None = None  # None until the response first has to wait
         left = size
         try:
             for data in pieces:
@@ -491,9 +534,14 @@ class GrpcConnection(asyncio.Protocol):
                 self._unread -= size
 
     async def _send_rest(self, stream: GrpcStream, data: bytes, at: int, patience: float) -> None:
-        """Send `data[at:]`. Raises CallError once the client has read no answer for `patience` seconds."""
+        """Send `data[offset:]` as the client reads it.
+
+        Raises:
+            CallError: If the client reads no response data for `stall_timeout` seconds.
+        """
         while at < len(data):
-            with suppress(TimeoutError):  # a moment at least: it may be this loop that has not read
+            # Always wait briefly, because this event loop may not have read the client's window update yet.
+            with suppress(TimeoutError):
                 async with asyncio.timeout(max(self._read_at + patience - self._loop.time(), 0.1)):
                     await self._wait_for_room()
             if (sent := self._send_from(stream, data, at)) > at:
@@ -507,7 +555,7 @@ class GrpcConnection(asyncio.Protocol):
         await asyncio.shield(self._room)
 
     def _send_from(self, stream: GrpcStream, data: bytes, at: int) -> int:
-        """Send as much of `data[at:]` as there is room for. Returns where the rest begins."""
+        """Send as much of `data[offset:]` as flow control allows, and return the offset of the unsent rest."""
         if stream.id not in self._streams:
             return len(data)
         if not stream.has_begun:
@@ -528,7 +576,7 @@ class GrpcConnection(asyncio.Protocol):
         return at
 
     def _write_soon(self) -> None:
-        """At the end of the turn, with all else that it has to send."""
+        """Schedule a single write for all data that is queued during this event-loop iteration."""
         if not self._will_write:
             self._will_write = True
             self._loop.call_soon(self._write)
@@ -540,7 +588,7 @@ class GrpcConnection(asyncio.Protocol):
         if data and not self.transport.is_closing():
             self.transport.write(data)
             if self.transport.get_write_buffer_size() > WAITING_BYTES_MAX:
-                self.transport.abort()  # it asks and asks, and reads nothing
+                self.transport.abort()  # the client keeps sending requests without reading
 
     def pause_writing(self) -> None:
         self._is_full = True
@@ -556,19 +604,23 @@ class GrpcConnection(asyncio.Protocol):
 
 
 def _address(found: Any) -> tuple[str, int] | None:
-    """Return an address as ASGI has it; None for a Unix socket."""
+    """Convert a socket address to ASGI's (host, port) form, or return None for a Unix socket."""
     return (str(found[0]), int(found[1])) if isinstance(found, tuple) else None
 
 
 STREAMS_MAX: Final = 10_000
 
 READ_BYTES_MAX: Final = 16 << 20
-"""So much is read of headers all the same: who stops within them cannot read those of other calls any more."""
+"""The hard limit on the decoded size of a header block, which is far above the limit for accepting a call.
+
+Oversized headers must still be decoded completely. Otherwise the HPACK state would be lost, and the headers of other
+calls on the connection could not be decoded.
+"""
 
 CLOSED_MAX: Final = 100
-"""So many streams that have ended h2 keeps at least: it looks at each when it removes them."""
+"""The minimum number of closed streams that accumulate before h2 removes them, because removal scans all streams."""
 
-_CONFIGURATION: Final = H2Configuration(  # headers are looked up here, and never passed on to others
+_CONFIGURATION: Final = H2Configuration(  # headers are only inspected here, and never forwarded
     client_side=False,
     header_encoding=None,
     validate_inbound_headers=False,
@@ -578,16 +630,16 @@ _CONFIGURATION: Final = H2Configuration(  # headers are looked up here, and neve
 )
 
 _DATA, _HEADERS, _LAST_HEADERS = b"\0\0", b"\1\4", b"\1\5"
-"""Kinds of frames, with their flags."""
+"""The type and flags bytes of the HTTP/2 frames that this module encodes itself."""
 
 
 class Http2Connection(H2Connection):
-    """A server's side.
+    """A server-side h2 connection with faster methods for sending headers and data.
 
-    What `send_headers_of` and `send_part` add leaves with `take_all`, in order with what h2 has to say.
+    `take_outgoing_data` returns the frames from `queue_headers` and `queue_data`, in order with h2's own frames.
 
     Args:
-        stream_bytes: so much a client may send of a request before something of it was taken.
+        stream_bytes: The initial flow-control window of each incoming stream.
     """
 
     def __init__(self, stream_bytes: int) -> None:
@@ -605,7 +657,10 @@ class Http2Connection(H2Connection):
 
     @property
     def open_inbound_streams(self) -> int:
-        """The most streams that are open: h2 asks before each request, and counting them also removes ended ones."""
+        """An upper bound on the number of open streams, which h2 checks before each request.
+
+        h2's exact count scans all streams and removes the closed ones, so it runs only occasionally.
+        """
         if len(self.streams) >= self._looks_at:
             self._looks_at = min(2 * super().open_inbound_streams + CLOSED_MAX, STREAMS_MAX)
         return len(self.streams)
@@ -615,14 +670,14 @@ class Http2Connection(H2Connection):
         return super()._receive_frame(frame)
 
     def _receive_goaway_frame(self, frame: GoAwayFrame) -> tuple[list[Frame], list[Event]]:
-        """Go on with what is under way when the client says that it will ask no more."""
+        """Ignore a client's GOAWAY frame, so that its calls in flight can finish."""
         return [], []
 
     def send_headers_of(self, stream_id: int, headers: KnownHeaders | Headers, *, ends: bool = False) -> None:
-        """Send headers, or trailers, with which the stream ends."""
+        """Queue a HEADERS frame for a stream. With `end_stream`, the headers are trailers and end the stream."""
         if not isinstance(headers, KnownHeaders):
             block = self.encoder.encode(headers)
-        elif self.encoder.table_size_changes:  # which the client has to hear of first
+        elif self.encoder.table_size_changes:  # the encoder must first announce the new table size
             block = self.encoder.encode(headers.headers)
         else:
             block = headers.block
@@ -631,20 +686,20 @@ class Http2Connection(H2Connection):
             self.streams[stream_id].state_machine.process_input(StreamInputs.SEND_END_STREAM)
 
     def send_part(self, stream_id: int, data: bytes) -> None:
-        """Send this, for which there is room."""
+        """Queue a DATA frame for a stream. The caller must have checked that it fits the flow-control window."""
         self.outbound_flow_control_window -= len(data)
         self.streams[stream_id].outbound_flow_control_window -= len(data)
         self._add(_DATA, stream_id, data)
 
     def _add(self, kind: bytes, stream_id: int, data: bytes) -> None:
         self._parts += (
-            self.data_to_send(),  # it was there before
+            self.data_to_send(),  # frames that h2 queued earlier must be sent first
             len(data).to_bytes(3, "big") + kind + stream_id.to_bytes(4, "big"),
             data,
         )
 
     def take_all(self) -> bytes:
-        """Return everything that is to be sent."""
+        """Return all queued outgoing bytes, and clear the queue."""
         data = b"".join((*self._parts, self.data_to_send()))
         self._parts.clear()
         return data
@@ -652,18 +707,18 @@ class Http2Connection(H2Connection):
 
 KNOWN_MAX: Final = 100
 KNOWN_BYTES_MAX: Final = 1000
-"""So many headers are remembered, each of so many bytes at most."""
+"""The maximum encoded size of a header block whose decoded form is cached."""
 
 
 class RememberingDecoder(Decoder):
-    """Reads headers once that come again in the same bytes, and mean the same: as long as the table is as it was."""
+    """An HPACK decoder that caches decoded header blocks for as long as the dynamic table does not change."""
 
     def __init__(self, max_header_list_size: int) -> None:
         super().__init__(max_header_list_size)
         self._known: dict[bytes, Iterable[HeaderTuple]] = {}
 
     def decode(self, data: bytes, raw: bool = False) -> Iterable[HeaderTuple]:
-        """Return the headers of a block, as the parent does."""
+        """Decode a header block, or return the cached result for the same bytes."""
         found = self._known.get(data)
         if found is None:
             entries = self.header_table.dynamic_entries

@@ -1,7 +1,7 @@
-"""etcd on the servers: one state machine with its keys, its leases, and the followers of its changes.
+"""The state machine that stores etcd's keys and leases, and notifies subscribers of changes.
 
-Every write is a transaction, perhaps of one operation. The state before it decides which branches are taken. Then
-everything is checked, and then everything is done, so nothing is ever half done.
+Every write is a transaction, possibly of a single operation. The state before the transaction decides which branches
+are taken. All operations are then validated before any is executed, so a transaction is never partly applied.
 
 Source: etcd 3.4, `etcdserver/apply.go`; protocol §4.3.
 """
@@ -62,19 +62,22 @@ from copycat.resource import (
 )
 from copycat.resource.state import ChangeHistory, Oversized, fit_in_an_answer
 
-# Messages come and go encoded. Where a result is a number instead, nothing was done: that of an EtcdRefusal.
+# Requests and responses are encoded bytes. An integer result is the number of an EtcdRefusal, and means that the
+# operation had no effect.
 WRITE: Final = 1  # RequestOp -> ResponseOp
 COMPACT: Final = 2  # revision -> CompactionResponse
 GRANT: Final = 3  # id, seconds to live -> LeaseResponse
 REVOKE: Final = 4  # id -> LeaseResponse
 KEEP_ALIVE: Final = 5  # id -> LeaseResponse
 ANNOUNCE: Final = 6  # member, URLs
-LISTEN: Final = 7  # tell this handle of NEWS
+LISTEN: Final = 7  # subscribe this handle to NEW_REVISION events
 UNLISTEN: Final = 8
-KEEP: Final = 9  # the changes of so many revisions, or 0 for as many as at first
+KEEP: Final = 9  # number of revisions to retain, or 0 for the default
 
-READ: Final = 32  # as WRITE, of what changes nothing
-CHANGES: Final = 33  # revision -> what `ChangeHistory.page` has after it, or the first that is kept; for NOW the last
+READ: Final = 32  # like WRITE, for read-only requests
+# CHANGES takes a revision, and returns the `ChangeHistory.page` after it, or the first retained revision if that page
+# was compacted. For CURRENT_REVISION, it returns the store's revision.
+CHANGES: Final = 33
 TIME_TO_LIVE: Final = 34  # id -> TimeToLiveResponse
 LEASES: Final = 35  # -> LeasesResponse
 URLS: Final = 36  # -> UrlsResponse
@@ -82,28 +85,31 @@ SIZE: Final = 37  # -> SizeResponse
 
 NOW: Final = -1
 
-NEWS: Final = 1  # event, once for each revision: its number
-DELETED: Final = 2  # event: the resource is gone
+NEWS: Final = 1  # event, sent once for each revision with its number
+DELETED: Final = 2  # event: the resource was deleted
 
 PAGE_BYTES: Final = 256 << 10
-"""An answer to a range ends with the record that reaches it. Within transactions they are whole."""
+"""The size at which a page of a range response ends. Ranges within a transaction are not paged."""
 
 RECORD_BYTES: Final = 32
-"""Counted for each record, whatever it holds."""
+"""The bytes that each record counts towards the size of a page, in addition to its key and value."""
 
 TTL_MIN: Final = 2
 TTL_MAX: Final = 9_000_000_000
-"""Seconds of a lease: it has no less, and no client may ask for more. Both are etcd's."""
+"""The longest lease TTL that a client may request. This limit and the minimum are the same as in etcd."""
 
 KEPT_MAX: Final = 1_000_000
-"""Revisions whose changes may be kept: a read of the past looks at each change since."""
+"""The maximum number of revisions in the history, because a read at an old revision scans every later change."""
 
 SKIPPED: Final = 1_000_000_000
-"""So many revisions a restored cluster leaves out, as etcd's own tool does: those of the lost one have other states."""
+"""The number of revisions that a cluster skips when it is restored from a backup, as etcd's own tool does.
+
+The lost cluster may have used the following revision numbers for different states.
+"""
 
 
 class Lease(NamedTuple):
-    """Seconds to live, and when they are over in log time. It is replaced, never changed."""
+    """An immutable record of a lease: its TTL in seconds, its expiry in log time, and the timer that expires it."""
 
     ttl: int
     due: int
@@ -111,7 +117,7 @@ class Lease(NamedTuple):
 
 
 class Branch(NamedTuple):
-    """The branch of a transaction that is to be done; and whether that is because its comparisons held."""
+    """The branch of a transaction that was selected for execution, and whether the comparisons succeeded."""
 
     succeeded: bool
     steps: "list[Step]"
@@ -139,12 +145,12 @@ _HOLDS: Final[dict[CompareResult, Callable[[Any, Any], bool]]] = {
 
 
 class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
-    """etcd on a server. Since version 2 an operator sets how much of the past is kept."""
+    """The state machine of an etcd store. Since version 2, an operator can set the length of the history."""
 
     def __init__(self) -> None:
         self._keys = KeySpace()
         self._leases: dict[int, Lease] = {}
-        self._urls: dict[str, tuple[str, ...]] = {}  # where clients reach each member
+        self._urls: dict[str, tuple[str, ...]] = {}  # the client URLs of each member's gateway
         self._audience = Audience(may_miss=True)
 
     def __len__(self) -> int:
@@ -178,7 +184,7 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
         self._leases.clear()
 
     def restored_from_backup(self) -> None:
-        """No revision that a client of the lost cluster has seen may come again, and mean something else."""
+        """Skip far ahead in revisions, so that no revision that a client saw before the restore is used again."""
         self._keys.skip(SKIPPED)
         self._urls.clear()
 
@@ -227,12 +233,16 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
         return encode_message(self._page(step)) if isinstance(step, RangeRequest) else self._answer(step)
 
     def _finish(self) -> None:
-        """A command, or the end of a lease, has done all it does."""
+        """Complete the current revision after a command or lease expiry, and notify subscribers if keys changed."""
         if self._keys.finish():
             self._audience.publish(self._executor, NEWS, NEWS, self._keys.revision)
 
     def _choose(self, request: RequestOp, level: int) -> Step:
-        """The branches of a transaction, by what there is before it. Raises ValueError for too deep a one."""
+        """Evaluate the comparisons of a transaction and all nested transactions, and return the selected branches.
+
+        Raises:
+            ValueError: If the transactions are nested too deeply.
+        """
         if not isinstance(request, TxnRequest):
             return request
         if level > LEVELS_MAX:
@@ -250,7 +260,7 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
         return all(holds(read(each), compare.wanted) for each in (found if count else _ABSENT))
 
     def _refusal(self, step: Step) -> EtcdRefusal | None:
-        """Return why nothing of this can be done. What is wrong with a put counts more than what is with a range."""
+        """Return the reason to refuse a request, or None. An error in a put takes precedence over one in a range."""
         revision = self._keys.revision
         compacted = self._keys.compacted
         refusal = None
@@ -263,12 +273,13 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
             elif isinstance(each, RangeRequest) and each.revision > 0:
                 if each.revision > revision:
                     refusal = refusal or EtcdRefusal.FUTURE_REVISION
-                elif each.revision < min(compacted, revision):  # what there is can be read, though its changes are gone
+                # The current revision is always readable, even if its changes were discarded.
+                elif each.revision < min(compacted, revision):
                     refusal = refusal or EtcdRefusal.COMPACTED
         return refusal
 
     def _answer(self, step: Step) -> bytes | Oversized:
-        """Do all of a step, and encode its response unless that is too large."""
+        """Execute a request, and return its encoded response, or only the size if the response is too large."""
         budget = ResponseBudget(self._keys)
         return budget.encode(self._do(step, budget))
 
@@ -298,7 +309,7 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
         return PutResponse(keys.revision, old if request.prev_kv else None)
 
     def _range(self, request: RangeRequest) -> RangeResponse:
-        """Return the whole response to a range within a transaction."""
+        """Return the complete, unpaged response to a range within a transaction."""
         asked = plain(request)
         count, found = self._keys.find(asked.key, asked.range_end, asked.revision)
         if asked.count_only:
@@ -310,7 +321,7 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
         return RangeResponse(self._keys.revision, *arrange(request, kvs, more), count)
 
     def _page(self, request: RangeRequest) -> RangeResponse:
-        """The records in order of the keys, up to the one that reaches PAGE_BYTES."""
+        """Return one page of a range in key order. The page ends with the record that reaches PAGE_BYTES."""
         count, found = self._keys.find(request.key, request.range_end, request.revision)
         kvs: list[KeyValue] = []
         size = 0
@@ -341,7 +352,7 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
         return self._begin(id_, lease.ttl)
 
     def _begin(self, id_: int, ttl: int) -> bytes:
-        """Begin a lease anew: it has all its time from now on."""
+        """Start or renew a lease so that it expires in `ttl` seconds, and return the encoded response."""
         span = ttl * 1000
         self._leases[id_] = Lease(ttl, self._executor.time + span, self._executor.schedule(span, self._end_lease, id_))
         return encode_message(LeaseResponse(self._keys.revision, ttl))
@@ -355,7 +366,7 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
         return encode_message(LeaseResponse(self._keys.revision))
 
     def _end_lease(self, id_: int) -> None:
-        """Its keys go, all at one revision."""
+        """Remove an expired or revoked lease, and delete all its keys in one revision."""
         del self._leases[id_]
         for key in self._keys.leased(id_):
             self._keys.delete(key)
@@ -373,7 +384,8 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
         ids = sorted(self._leases, key=lambda id_: self._leases[id_].due)
         return encode_message(LeasesResponse(self._keys.revision, tuple(ids)))
 
-    # -- the past, and what is new -------------------------------------------------------------------------------------
+    # -- history and change notifications
+    # --------------------------------------------------------------------------------
 
     def _compact(self, commit: Commit, revision: int) -> bytes | int:
         if revision.__class__ is not int:
@@ -394,7 +406,7 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
         if after == NOW:
             return self._keys.revision
         if after >= self._keys.revision:
-            return [after, False]  # a client that waits for a later revision hears nothing of those before it
+            return [after, False]  # a client that waits for a future revision skips the earlier ones
         page = self._keys.changes(after)
         return self._keys.compacted if page is None else page
 
@@ -419,19 +431,19 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
 
 
 def _only_deletes(data: bytes) -> bool:
-    """Whether a write removes keys, and nothing else."""
+    """Whether an encoded write request contains no put, so that it can only free space."""
     return _puts_nothing(_decode_request(data))
 
 
 def _puts_nothing(request: RequestOp) -> bool:
-    """Whichever branches are taken."""
+    """Whether a request contains no put in any of its branches."""
     if isinstance(request, TxnRequest):
         return all(map(_puts_nothing, (*request.success, *request.failure)))
     return not isinstance(request, PutRequest)
 
 
 def _operations(step: Step) -> Iterable[RangeRequest | PutRequest | DeleteRangeRequest]:
-    """All there is in it, in order."""
+    """Return the operations of a step in execution order, with nested transactions flattened."""
     return chain.from_iterable(map(_operations, step.steps)) if isinstance(step, Branch) else (step,)
 
 
@@ -439,20 +451,20 @@ _decode_record: Final = message_decoder(KeyValue)
 
 
 class _Leased(dict[int, dict[bytes, None]], Derived):
-    """lease -> the keys that go with it, in whatever order."""
+    """An index from lease id to the unordered set of keys that are attached to the lease."""
 
 
 class KeySpace:
-    """The keys of etcd, at every revision that is kept.
+    """etcd's keys and values, readable at the current revision and at every retained earlier revision.
 
-    A revision is one step of the whole store: everything that one command changes has the same revision. An earlier
-    revision is the present state, except for keys that have changed since: of these the history knows the earlier
-    value.
+    A revision is a version of the whole store: all changes of one command share a revision. An earlier revision is
+    reconstructed from the current state, using the history for the old values of keys that have changed since.
 
     Attributes:
-        revision: the newest, from 1 on, with all that was changed since `finish`.
-        size_bytes: of keys and values.
-        kept: the changes of so many revisions are; 0: as many as every `ChangeHistory` keeps.
+        revision: The current revision, starting at 1. It includes the changes since the last `finish_revision`.
+        size_bytes: The total size of all keys and values.
+        history_revisions: The number of revisions whose changes are retained. 0 means the default limits of
+            `ChangeHistory`.
     """
 
     def __init__(self) -> None:
@@ -460,9 +472,10 @@ class KeySpace:
         self.size_bytes = 0
         self.kept = 0
         self._records: dict[bytes, KeyValue] = {}
-        # Changes since `finish`. They are encoded one by one then, because the history may keep only a few of them.
+        # The changes since `finish_revision`, which encodes them one at a time, because the history may keep only a few
+        # of them.
         self._new: list[tuple[int, bytes, KeyValue | None, KeyValue | None]] = []
-        self._history = ChangeHistory(-2)  # for etcd compacts at revision 0, too, the first time
+        self._history = ChangeHistory(-2)  # etcd accepts a first compaction at revision 0
         self._order = KeysInOrder()
         self._leased = _Leased()
 
@@ -470,22 +483,25 @@ class KeySpace:
         return len(self._records)
 
     def changed_keys(self, start: int) -> list[bytes]:
-        """Return the key of each change since `finish`, except for the first `start` changes."""
+        """Return the key of each change in the unfinished revision, skipping the first `start` changes."""
         return [key for _, key, _, _ in self._new[start:]]
 
     def boundaries(self) -> list[bytes]:
-        """Return keys that divide all keys into short runs. They differ between members, so no result may show them."""
+        """Return keys that split the key space into short runs.
+
+        They differ between members, so they must not affect any result.
+        """
         return self._order.boundaries()
 
     def get(self, key: bytes) -> KeyValue | None:
-        """Return the record of the key."""
+        """Return the current record of a key, or None if the key does not exist."""
         return self._records.get(key)
 
     def find(self, key: bytes, range_end: bytes, revision: int = 0) -> tuple[int, Iterable[KeyValue]]:
-        """Count the keys of a range, and return their records in order.
+        """Return the number of keys in a range, and their records in key order.
 
         Args:
-            revision: as of then; 0: as they are.
+            revision: The revision at which to read. 0 means the current revision.
         """
         if 0 < revision < self.revision:
             past = self._past(key, range_end, revision)
@@ -499,21 +515,20 @@ class KeySpace:
         since: Iterable[tuple[int, bytes, KeyValue | bytes | None, object]]
         since = chain(reversed(self._new), self._history.behind(revision))
         end = range_end or key + b"\0"
-        held = {  # by each key before its first change since, which comes last
-            each: old for _, each, old, _ in since if key <= each and (each < end or end == EVERYTHING)
-        }
+        # The changes run from newest to oldest, so each key ends up with its value at `revision`.
+        held = {each: old for _, each, old, _ in since if key <= each and (each < end or end == EVERYTHING)}
         records = [record for record in self.find(key, range_end)[1] if record.key not in held]
         records += [_decode_record(old) if isinstance(old, bytes) else old for old in held.values() if old is not None]
         return sorted(records, key=lambda record: record.key)
 
     def leased(self, lease: int) -> list[bytes]:
-        """The keys that go with a lease, in order."""
+        """Return the keys that are attached to a lease, sorted."""
         return sorted(self._leased.get(lease, ()))
 
     # -- changes -------------------------------------------------------------------------------------------------------
 
     def put(self, key: bytes, value: bytes, lease: int) -> None:
-        """Have a key hold this."""
+        """Set the value and lease of a key, as part of the revision in progress."""
         old = self._records.get(key)
         revision = self.revision if self._new else self.revision + 1
         create, version = (revision, 1) if old is None else (old.create_revision, old.version + 1)
@@ -523,7 +538,7 @@ class KeySpace:
         self._changed(revision, key, old, new)
 
     def delete(self, key: bytes) -> None:
-        """A key that is there goes."""
+        """Delete an existing key, as part of the revision in progress."""
         old = self._records.pop(key)
         self._order.remove(key)
         self._changed(self.revision if self._new else self.revision + 1, key, old, None)
@@ -547,7 +562,7 @@ class KeySpace:
             self._leased.setdefault(record.lease, {})[record.key] = None
 
     def finish(self) -> bool:
-        """This revision is whole, and the next change begins another. Returns whether anything was changed."""
+        """Complete the current revision and add its changes to the history. Return whether anything had changed."""
         if not self._new:
             return False
         size = 0
@@ -565,19 +580,20 @@ class KeySpace:
         self._new.clear()
         return True
 
-    # -- the past ------------------------------------------------------------------------------------------------------
+    # -- history
+    # ---------------------------------------------------------------------------------------------------------
 
     @property
     def compacted(self) -> int:
-        """The first revision of which everything is kept: what it changed, and what there was then."""
+        """The oldest revision whose state and changes are still fully retained."""
         return self._history.start + 1
 
     def compact(self, revision: int) -> None:
-        """Forget what was before this revision."""
+        """Discard the history before `revision`."""
         self._history.forget(revision - 1)
 
     def keep(self, revisions: int) -> None:
-        """Keep the changes of so many revisions from now on; 0: as at first."""
+        """Set the number of revisions whose changes are retained. 0 restores the default limits."""
         self.kept = revisions
         self._history.is_limited = not revisions
         if revisions:
@@ -590,15 +606,15 @@ class KeySpace:
         return self._history.page(self.revision, b"", after)
 
     def skip(self, count: int) -> None:
-        """Leave out so many revisions, and forget those before."""
+        """Advance the revision by `count`, and discard the whole history."""
         self.revision += count
         self._history = ChangeHistory(self.revision - 1, is_limited=not self.kept)
 
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
     def snapshot(self, executor: Executor) -> Iterator[tuple[str, list[Any]]]:
-        """Parts of a snapshot of this moment."""
-        records = executor.copy(self._records)  # which are replaced, never changed
+        """Capture the current state, and return an iterator over the named sections of its snapshot."""
+        records = executor.copy(self._records)  # a shallow copy suffices, because records are immutable
         return chain(
             section("revision", [[self.revision]]),
             section("kept", [[self.kept]] if self.kept else []),
@@ -607,7 +623,11 @@ class KeySpace:
         )
 
     def restore(self, name: str, part: list[Any]) -> None:
-        """Take one part, in its order, of those that `snapshot` made. Raises ValueError for any other."""
+        """Restore one part of a snapshot. Parts must be passed in the order in which `snapshot` produced them.
+
+        Raises:
+            ValueError: If the section name is unknown.
+        """
         if name == "revision":
             (self.revision,) = part
         elif name == "kept":
@@ -619,7 +639,7 @@ class KeySpace:
                 self._count(record)
         elif name == "history":
             self._history = ChangeHistory(*part, is_limited=not self.kept)
-            self._order = KeysInOrder(self._records)  # the records have all come
+            self._order = KeysInOrder(self._records)  # all records precede this section
         elif name == "changes":
             self._history.restore(part)
         else:
@@ -627,22 +647,22 @@ class KeySpace:
 
 
 CHUNK_KEYS: Final = 512
-"""A key that comes or goes moves no more than twice as many."""
+"""The target number of keys in a chunk of `SortedKeys`. An insertion or removal shifts at most twice this many."""
 
 
 class KeysInOrder(Derived):
-    """The keys in order, always up to date, because every range also asks how many keys there are.
+    """A sorted set of keys. It is updated eagerly, because every range response includes a count of the keys.
 
-    They are in chunks: so none costs more because there are many.
+    The keys are stored in chunks, so that inserting or removing a key stays cheap however many keys there are.
     """
 
     def __init__(self, keys: Iterable[bytes] = ()) -> None:
         ordered = sorted(keys)
         self._chunks = [ordered[at : at + CHUNK_KEYS] for at in range(0, len(ordered), CHUNK_KEYS)]
-        self._firsts = [chunk[0] for chunk in self._chunks]  # of the chunks, each of which has a key
+        self._firsts = [chunk[0] for chunk in self._chunks]  # chunks are never empty
 
     def add(self, key: bytes) -> None:
-        """A key that was not there."""
+        """Insert a key, which must not be in the set yet."""
         if not self._chunks:
             self._chunks = [[key]]
             self._firsts = [key]
@@ -656,7 +676,7 @@ class KeysInOrder(Derived):
             self._firsts.insert(at + 1, chunk[CHUNK_KEYS])
 
     def remove(self, key: bytes) -> None:
-        """A key that was there."""
+        """Remove a key, which must be in the set."""
         at = self._chunk_of(key)
         chunk = self._chunks[at]
         del chunk[bisect_left(chunk, key)]
@@ -666,14 +686,14 @@ class KeysInOrder(Derived):
             del self._chunks[at], self._firsts[at]
 
     def count(self, key: bytes, range_end: bytes) -> int:
-        """Count the keys from `key` on and before `range_end`."""
+        """Return the number of keys from `key` (inclusive) to `range_end` (exclusive)."""
         if not self._chunks or (range_end <= key and range_end != EVERYTHING):
             return 0
         (first, start), (last, end) = self._place(key), self._end(range_end)
         return end - start + sum(map(len, self._chunks[first:last]))
 
     def iterate(self, key: bytes, range_end: bytes) -> Iterator[bytes]:
-        """These, in order. Nothing may come or go meanwhile."""
+        """Yield the keys of a range in order. The set must not change during the iteration."""
         if not self._chunks:
             return
         (first, start), (last, end) = self._place(key), self._end(range_end)
@@ -681,7 +701,7 @@ class KeysInOrder(Derived):
             yield from self._chunks[at][start if at == first else 0 : end if at == last else None]
 
     def boundaries(self) -> list[bytes]:
-        """Return the first key of each chunk but the first."""
+        """Return the first key of every chunk except the first chunk."""
         return self._firsts[1:]
 
     def _chunk_of(self, key: bytes) -> int:

@@ -1,10 +1,9 @@
-"""etcd's own requests and responses, under their own names; and what etcd makes of them whatever its data: how it picks
-and sorts the records of an answer, and what it refuses.
+"""etcd's requests and responses, and the rules that do not depend on stored data: validation, filtering, sorting.
 
-The defaults are those of etcd: 0, b"", False, nothing in a tuple. In the log and on the wire, a message is an array of
-its fields. So new fields come last, with a default, and names may change.
+The defaults are etcd's: 0, b"", False and the empty tuple. In the log and on the wire, a message is an array of its
+fields. New fields must therefore come last and have a default, and field names are not stored.
 
-A `ClientMessage` never gets into the log.
+A `ClientMessage` is never written to the log.
 
 Source: etcd 3.4 and 3.5, `rpc.proto`, `kv.proto`, `v3lock.proto` and `v3election.proto`; etcd 3.4,
 `applierV3backend.Range` and `etcdserver/api/v3rpc/key.go`.
@@ -23,14 +22,14 @@ from copycat.io.msgpack import UNREADABLE
 M = TypeVar("M")
 
 EVERYTHING: Final = b"\0"
-"""As `range_end`: all keys from `key` on. As `key` and `range_end`: all keys."""
+"""The `range_end` that selects all keys from `key` onwards. If `key` has this value too, all keys are selected."""
 
 LEVELS_MAX: Final = 16
-"""So deep transactions may stand in one another: few enough for every Python, whatever it is in the midst of."""
+"""The maximum nesting depth of transactions. It is low enough never to reach Python's recursion limit."""
 
 
 class SortOrder(IntEnum):
-    """The order of the records in an answer."""
+    """The sort order of the records in a range response."""
 
     NONE = 0
     ASCEND = 1
@@ -38,7 +37,7 @@ class SortOrder(IntEnum):
 
 
 class SortTarget(IntEnum):
-    """By what they are sorted."""
+    """The field by which the records in a range response are sorted."""
 
     KEY = 0
     VERSION = 1
@@ -48,7 +47,7 @@ class SortTarget(IntEnum):
 
 
 class CompareResult(IntEnum):
-    """The claim of a comparison: what there is ... what was given."""
+    """The operator of a transaction's comparison, with the stored value on the left and the operand on the right."""
 
     EQUAL = 0
     GREATER = 1
@@ -67,17 +66,17 @@ class CompareTarget(IntEnum):
 
 
 class EtcdMessage(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """One of those below."""
+    """The base class of the etcd messages that the state machine receives and returns, encoded as arrays."""
 
 
 class KeyValue(EtcdMessage, frozen=True):
-    """A record: a key, and what it holds.
+    """A record in the store: a key with its value and metadata.
 
     Attributes:
-        create_revision: at which it came, and was put the last time.
-        mod_revision: at which it came, and was put the last time.
-        version: how often it was put since it came, from 1 on.
-        lease: with which it goes; 0: it stays.
+        create_revision: The revision at which the key was created.
+        mod_revision: The revision at which the key was last written.
+        version: The number of times the key was written since its creation, starting at 1.
+        lease: The id of the lease that the key is attached to, or 0 for none.
     """
 
     key: bytes
@@ -89,11 +88,11 @@ class KeyValue(EtcdMessage, frozen=True):
 
 
 class KeyEvent(EtcdMessage, frozen=True):
-    """A change of one key.
+    """A change to one key, as reported to watches.
 
     Attributes:
-        kv: what it holds since; for a key that went, only `key` and `mod_revision` are set.
-        prev_kv: what it held before; None: it is new.
+        kv: The record after the change. For a deletion, only `key` and `mod_revision` are set.
+        prev_kv: The record before the change, or None if the key is new.
     """
 
     kv: KeyValue
@@ -101,25 +100,27 @@ class KeyEvent(EtcdMessage, frozen=True):
 
     @property
     def is_delete(self) -> bool:
-        """Whether the key went."""
+        """Whether the key was deleted."""
         return not self.kv.version
 
 
 class RangeRequest(EtcdMessage, frozen=True, tag=0):
-    """Read the records of a key, or of a range of keys.
+    """A request to read one key or a range of keys.
+
+    The four `min_` and `max_` fields filter the records by revision, and 0 means no bound. Records that are filtered
+    out are still included in the response's `count`.
 
     Attributes:
-        key: of `range_end` b"" only the record at `key`; else those from `key` on and before `range_end`, or to the
-            last with EVERYTHING.
-        range_end: of `range_end` b"" only the record at `key`; else those from `key` on and before `range_end`, or to
-            the last with EVERYTHING.
-        limit: no more records than that; 0: all.
-        revision: as they were then; 0: as they are.
-        sort_order: NONE and KEY: by key. Of a target without an order, etcd sorts the first `limit` + 1 keys, not all.
-        sort_target: NONE and KEY: by key. Of a target without an order, etcd sorts the first `limit` + 1 keys, not all.
-        keys_only: leave out the values.
-        count_only: leave out the records. min_..., max_...: leave out those beyond; they count in `count` all the same.
-            0: there is no bound.
+        key: The key to read, or the first key of the range.
+        range_end: The exclusive end of the range. b"" selects only `key`, and UNBOUNDED_RANGE_END selects all keys from
+            `key` onwards.
+        limit: The maximum number of records to return. 0 means no limit.
+        revision: The revision at which to read. 0 means the current revision.
+        sort_order: The direction of sorting. With NONE and another target than KEY, etcd sorts only the first `limit` +
+            1 keys.
+        sort_target: The field to sort by. By default, records are sorted by key.
+        keys_only: Whether to omit the values.
+        count_only: Whether to omit the records, and return only their count.
     """
 
     key: bytes
@@ -137,13 +138,13 @@ class RangeRequest(EtcdMessage, frozen=True, tag=0):
 
 
 class PutRequest(EtcdMessage, frozen=True, tag=1):
-    """Write a value.
+    """A request to write the value of a key.
 
     Attributes:
-        lease: the id of the lease with which the key goes; 0: none.
-        prev_kv: answer the record there was.
-        ignore_value: keep what the key has; it must be there then, and `value` or `lease` must not be given.
-        ignore_lease: keep what the key has; it must be there then, and `value` or `lease` must not be given.
+        lease: The id of the lease to attach the key to, or 0 for none.
+        prev_kv: Whether to return the previous record.
+        ignore_value: Whether to keep the current value. The key must exist, and `value` must be empty.
+        ignore_lease: Whether to keep the current lease. The key must exist, and `lease` must be 0.
     """
 
     key: bytes
@@ -155,10 +156,10 @@ class PutRequest(EtcdMessage, frozen=True, tag=1):
 
 
 class DeleteRangeRequest(EtcdMessage, frozen=True, tag=2):
-    """Delete a key, or a range of keys, as of RangeRequest.
+    """A request to delete one key or a range of keys, which is specified as in `RangeRequest`.
 
     Attributes:
-        prev_kv: answer the records there were.
+        prev_kv: Whether to return the deleted records.
     """
 
     key: bytes
@@ -167,12 +168,13 @@ class DeleteRangeRequest(EtcdMessage, frozen=True, tag=2):
 
 
 class Compare(EtcdMessage, frozen=True):
-    """A condition of a transaction: `target` of the record at `key` is `result` to `wanted`.
+    """A condition of a transaction, which compares the field `target` of a key's record with a given value.
 
     Attributes:
-        wanted: bytes for VALUE, else a number.
-        range_end: it must hold for every record of the range. Where there is none, all is compared as 0, and of VALUE
-            nothing holds.
+        result: The comparison operator.
+        wanted: The value to compare with: bytes for the target VALUE, and otherwise an integer.
+        range_end: If set, the condition must hold for every record in the range. If no record exists, numeric fields
+            count as 0, and any comparison of VALUE is false.
     """
 
     key: bytes
@@ -183,9 +185,10 @@ class Compare(EtcdMessage, frozen=True):
 
 
 class TxnRequest(EtcdMessage, frozen=True, tag=3):
-    """Do `success`, in order, if everything in `compare` holds, else `failure`: at one revision, all or nothing.
+    """A transaction, which runs `success` in order if all comparisons hold, and otherwise `failure`.
 
-    Every branch, also of transactions within it, is chosen by what there was before. Reads see the writes before them.
+    It is applied atomically, at one revision. All branches, including those of nested transactions, are chosen from the
+    state before the transaction. Reads see the earlier writes of the same transaction.
     """
 
     compare: tuple[Compare, ...] = ()
@@ -194,7 +197,7 @@ class TxnRequest(EtcdMessage, frozen=True, tag=3):
 
     @property
     def writes(self) -> bool:
-        """Whether either branch may change something."""
+        """Whether either branch of the transaction contains a put or a delete."""
         return any(
             op.writes if isinstance(op, TxnRequest) else not isinstance(op, RangeRequest)
             for op in (*self.success, *self.failure)
@@ -205,10 +208,14 @@ RequestOp = RangeRequest | PutRequest | DeleteRangeRequest | TxnRequest
 
 
 class RangeResponse(EtcdMessage, frozen=True, tag=0):
-    """revision: the newest there is, as in every response; in a transaction, with its own writes up to there.
+    """The response to a `RangeRequest`.
 
-    kvs: the records. more: whether `limit` has left out some. count: how many keys the range has, whatever `limit` and
-    the bounds leave out.
+    Attributes:
+        revision: The store's current revision, as in every response. Within a transaction, it includes the
+            transaction's writes so far.
+        kvs: The records.
+        more: Whether `limit` has cut off further records.
+        count: The number of keys in the range, regardless of `limit` and the revision filters.
     """
 
     revision: int
@@ -218,14 +225,23 @@ class RangeResponse(EtcdMessage, frozen=True, tag=0):
 
 
 class PutResponse(EtcdMessage, frozen=True, tag=1):
-    """prev_kv: the record there was, if it was asked for."""
+    """The response to a `PutRequest`.
+
+    Attributes:
+        prev_kv: The previous record, if it was requested.
+    """
 
     revision: int
     prev_kv: KeyValue | None = None
 
 
 class DeleteRangeResponse(EtcdMessage, frozen=True, tag=2):
-    """deleted: how many keys went. prev_kvs: their records, if they were asked for."""
+    """The response to a `DeleteRangeRequest`.
+
+    Attributes:
+        deleted: The number of keys that were deleted.
+        prev_kvs: The deleted records, if they were requested.
+    """
 
     revision: int
     deleted: int = 0
@@ -233,7 +249,12 @@ class DeleteRangeResponse(EtcdMessage, frozen=True, tag=2):
 
 
 class TxnResponse(EtcdMessage, frozen=True, tag=3):
-    """succeeded: whether the comparisons held. responses: one for each request of the branch that was done."""
+    """The response to a `TxnRequest`.
+
+    Attributes:
+        succeeded: Whether all comparisons held.
+        responses: The response to each operation of the branch that was executed.
+    """
 
     revision: int
     succeeded: bool = False
@@ -244,21 +265,21 @@ ResponseOp = RangeResponse | PutResponse | DeleteRangeResponse | TxnResponse
 
 
 def fields_of(response: ResponseOp) -> dict[str, Any]:
-    """Return what a response says beside the revision, by the names of etcd."""
+    """Return all fields of a response except `revision`, keyed by etcd's field names."""
     return {name: getattr(response, name) for name in response.__struct_fields__ if name != "revision"}
 
 
 class CompactionResponse(EtcdMessage, frozen=True):
-    """The response to a compaction: what was before a revision is forgotten."""
+    """The response to a compaction, which discards the history before a revision."""
 
     revision: int
 
 
 class LeaseResponse(EtcdMessage, frozen=True):
-    """The response to a request about a lease.
+    """The response to granting, renewing or revoking a lease.
 
     Attributes:
-        ttl: the seconds it has from now on; 0: there is none of this id.
+        ttl: The seconds until the lease expires, or 0 if it does not exist.
     """
 
     revision: int
@@ -266,8 +287,13 @@ class LeaseResponse(EtcdMessage, frozen=True):
 
 
 class TimeToLiveResponse(EtcdMessage, frozen=True):
-    """ttl: the seconds that a lease has left, -1: there is none of this id. granted_ttl: what it had at first, and has
-    again after each keep-alive. keys: those that go with it, in order."""
+    """The response to a query for the remaining time of a lease.
+
+    Attributes:
+        ttl: The seconds until the lease expires, or -1 if it does not exist.
+        granted_ttl: The TTL with which the lease was granted, and to which each keep-alive resets it.
+        keys: The keys that are attached to the lease, sorted.
+    """
 
     revision: int
     ttl: int = -1
@@ -276,28 +302,40 @@ class TimeToLiveResponse(EtcdMessage, frozen=True):
 
 
 class LeasesResponse(EtcdMessage, frozen=True):
-    """ids: of the leases there are, the oldest first."""
+    """The response to a request to list all leases.
+
+    Attributes:
+        ids: The lease ids, ordered by expiry time.
+    """
 
     revision: int
     ids: tuple[int, ...] = ()
 
 
 class UrlsResponse(EtcdMessage, frozen=True):
-    """urls: where clients reach the gateway of each member that has announced one, by the member's id."""
+    """The response to a query for the client URLs of the members' etcd gateways.
+
+    Attributes:
+        urls: The URLs by member id, for each member that has announced a gateway.
+    """
 
     revision: int
     urls: dict[str, tuple[str, ...]] = {}
 
 
 class SizeResponse(EtcdMessage, frozen=True):
-    """size_bytes: of all keys and values."""
+    """The response to a query for the size of the store.
+
+    Attributes:
+        size_bytes: The total size of all keys and values.
+    """
 
     revision: int
     size_bytes: int = 0
 
 
 class Code(IntEnum):
-    """The kinds of errors that clients get, of those that gRPC knows."""
+    """The gRPC status codes that the gateway returns to clients."""
 
     UNKNOWN = 2
     INVALID_ARGUMENT = 3
@@ -311,8 +349,14 @@ class Code(IntEnum):
 
 
 class EtcdRefusal(Enum):
-    """A reason why nothing was done: the number by which members say so, 0 for what no member is asked; the kind of
-    error; and etcd's own words, which clients compare."""
+    """A reason for refusing an etcd request without any effect.
+
+    Attributes:
+        number: The result by which the state machine reports the refusal, or 0 if it is detected before the request is
+            sent.
+        code: The gRPC status code.
+        text: etcd's own error text, which clients compare.
+    """
 
     FUTURE_REVISION = 1, Code.OUT_OF_RANGE, "etcdserver: mvcc: required revision is a future revision"
     COMPACTED = 2, Code.OUT_OF_RANGE, "etcdserver: mvcc: required revision has been compacted"
@@ -333,11 +377,11 @@ class EtcdRefusal(Enum):
 
 
 class EtcdError(UsageError):
-    """Refused, with nothing done; the message is etcd's own.
+    """A request was refused and had no effect. The message is etcd's own error text.
 
     Args:
-        refusal: why, with the `code` of gRPC.
-        compact_revision: where changes were asked for that are gone, the first revision that can be watched; else 0.
+        refusal: The reason, which includes the gRPC status code.
+        compact_revision: If the requested changes were compacted, the first revision that can be watched. Otherwise 0.
     """
 
     def __init__(self, refusal: EtcdRefusal, *, compact_revision: int = 0) -> None:
@@ -350,8 +394,10 @@ encode_message: Final[Callable[[Any], bytes]] = msgspec.msgpack.Encoder().encode
 
 
 def message_decoder(kind: type[M]) -> Callable[[bytes], M]:
-    """Make a decoder for messages of a kind. It raises ValueError for any other bytes, whatever is wrong with them: so
-    all members have one result."""
+    """Return a function that decodes MessagePack bytes into a message of the given type.
+
+    The function raises ValueError for all invalid input, whatever the cause, so that every member gets the same result.
+    """
     decode = msgspec.msgpack.Decoder(kind).decode
 
     def read(data: bytes) -> M:
@@ -363,38 +409,46 @@ def message_decoder(kind: type[M]) -> Callable[[bytes], M]:
     return read
 
 
-# -- what only clients send --------------------------------------------------------------------------------------------
+# -- messages that only clients send ---------------------------------------------------------------------------------
 
 
 class MalformedError(UsageError):
-    """An error for what is no message of etcd."""
+    """A client's request is not a valid etcd message."""
 
 
 class ClientMessage(msgspec.Struct):
-    """A message that only clients send, by the names of etcd: as JSON (`protobuf_json`) or as protobuf (`protobuf`)."""
+    """The base class of requests that the gateway decodes from JSON or protobuf, but never writes to the log.
+
+    The fields have etcd's names.
+    """
 
 
 class NoRequest(ClientMessage):
-    """The request of calls that say nothing but their name."""
+    """The request of an RPC that takes no arguments."""
 
 
 class ReadRequest(RangeRequest, frozen=True, tag=0):
-    """serializable: any member may answer, perhaps with the past."""
+    """A range request as an etcd client sends it, including the consistency option.
+
+    Attributes:
+        serializable: Whether any member may serve the read, possibly with stale data.
+    """
 
     serializable: bool = False
 
 
 class CompactionRequest(ClientMessage):
-    """Forget what was before `revision`."""
+    """A request to discard the history before `revision`."""
 
     revision: int = 0
 
 
 class LeaseGrantRequest(ClientMessage):
-    """Begin a lease of so many seconds.
+    """A request to create a lease.
 
     Attributes:
-        ID: 0 has one drawn.
+        TTL: The lease's time to live in seconds.
+        ID: The id of the lease. With 0, the gateway picks a random id.
     """
 
     TTL: int = 0
@@ -402,10 +456,10 @@ class LeaseGrantRequest(ClientMessage):
 
 
 class LeaseRequest(ClientMessage):
-    """The request of all other calls about a lease.
+    """A request to revoke, renew or inspect an existing lease.
 
     Attributes:
-        keys: whether to answer those that go with it.
+        keys: Whether to return the keys that are attached to the lease.
     """
 
     ID: int = 0
@@ -413,23 +467,30 @@ class LeaseRequest(ClientMessage):
 
 
 class LockRequest(ClientMessage):
-    """Wait for the lock `name`, which goes with the lease; 0: with one of a minute."""
+    """A request to acquire the lock `name`, and to hold it at most until `lease` expires.
+
+    If `lease` is 0, the gateway creates a lease of one minute.
+    """
 
     name: bytes = b""
     lease: int = 0
 
 
 class UnlockRequest(ClientMessage):
-    """key: which the answer to LockRequest has named."""
+    """A request to release a lock.
+
+    Attributes:
+        key: The key that was returned in the response to the `LockRequest`.
+    """
 
     key: bytes = b""
 
 
 class CampaignRequest(ClientMessage):
-    """A request to lead the election `name`, otherwise as LockRequest.
+    """A request to become the leader of the election `name`. `lease` works as in `LockRequest`.
 
     Attributes:
-        value: what others see then.
+        value: The value that observers see once the caller is the leader.
     """
 
     name: bytes = b""
@@ -438,10 +499,10 @@ class CampaignRequest(ClientMessage):
 
 
 class LeaderKey(ClientMessage):
-    """The key of a leader, as the answer to CampaignRequest has it.
+    """Identifies the leader of an election, as returned in the response to a `CampaignRequest`.
 
     Attributes:
-        rev: the revision at which its key came.
+        rev: The revision at which the leader's key was created.
     """
 
     name: bytes = b""
@@ -451,26 +512,26 @@ class LeaderKey(ClientMessage):
 
 
 class ProclaimRequest(ClientMessage):
-    """Have others see another value."""
+    """A request from an election's leader to publish a new value."""
 
     leader: LeaderKey | None = None
     value: bytes = b""
 
 
 class ResignRequest(ClientMessage):
-    """Lead no longer."""
+    """A request from an election's leader to give up its leadership."""
 
     leader: LeaderKey | None = None
 
 
 class LeaderRequest(ClientMessage):
-    """A question for the leader of the election `name`."""
+    """A request for the current leader of the election `name`."""
 
     name: bytes = b""
 
 
 class AlarmAction(IntEnum):
-    """The actions that a request about alarms can ask for."""
+    """The action of an `AlarmRequest`."""
 
     GET = 0
     ACTIVATE = 1
@@ -478,13 +539,13 @@ class AlarmAction(IntEnum):
 
 
 class AlarmRequest(ClientMessage):
-    """A request about etcd's alarms, of which none is ever there."""
+    """A request to list or change etcd's alarms. Copycat never raises an alarm."""
 
     action: AlarmAction = AlarmAction.GET
 
 
 class CompareRequest(ClientMessage):
-    """A comparison as it comes: what is wanted has a name of its own for each target."""
+    """A comparison as an etcd client sends it, with a separate operand field for each target."""
 
     key: bytes = b""
     range_end: bytes = b""
@@ -507,12 +568,12 @@ _WANTED: Final = {
 
 
 def comparison(asked: CompareRequest) -> Compare:
-    """Make the comparison that the cluster takes."""
+    """Convert a client's comparison to the `Compare` message that the state machine accepts."""
     return Compare(asked.key, asked.target, asked.result, getattr(asked, _WANTED[asked.target]), asked.range_end)
 
 
 class OperationRequest(ClientMessage):
-    """An operation of a transaction as it comes: one of these."""
+    """An operation of a transaction as an etcd client sends it. Exactly one field must be set."""
 
     request_range: RangeRequest | None = None
     request_put: PutRequest | None = None
@@ -521,10 +582,15 @@ class OperationRequest(ClientMessage):
 
 
 def operation(asked: OperationRequest) -> RequestOp:
-    """Make the operation that the cluster takes. Raises EtcdError and MalformedError unless it is exactly one."""
+    """Return the single request that a client's transaction operation contains.
+
+    Raises:
+        EtcdError: If no field is set.
+        MalformedError: If more than one field is set.
+    """
     found = [each for each in msgspec.structs.astuple(asked) if each is not None]
     if not found:
-        raise EtcdError(EtcdRefusal.KEY_NOT_FOUND)  # as etcd says
+        raise EtcdError(EtcdRefusal.KEY_NOT_FOUND)  # etcd returns this error too
     if len(found) > 1:
         raise MalformedError(f"one of {', '.join(asked.__struct_fields__)} is expected")
     only: RequestOp = found[0]
@@ -546,17 +612,17 @@ _FIELDS: Final = {
 
 
 def covers(key: bytes, range_end: bytes, each: bytes) -> bool:
-    """Whether a range holds the key `each`."""
+    """Whether the key `candidate` lies in the range that `key` and `range_end` specify."""
     if not range_end:
         return each == key
     return key <= each and (range_end == EVERYTHING or each < range_end)
 
 
 def plain(request: RangeRequest) -> RangeRequest:
-    """Return the request to ask in order of the keys, so that `arrange` can make the answer of it.
+    """Simplify a range request so that it reads in key order. `filter_and_sort` then applies the removed options.
 
-    The state machine answers in that order. Any other order needs every record of the range. One quirk of etcd is kept:
-    if a request names a target but no order, etcd sorts only the first `limit` + 1 records.
+    The state machine returns records in key order, so any other order needs every record of the range. One quirk of
+    etcd is kept: if a request names a sort target but no order, etcd sorts only the first `limit` + 1 records.
     """
     has_bounds = any(_bounds(request))
     limit = max(request.limit, 0)
@@ -575,7 +641,11 @@ def plain(request: RangeRequest) -> RangeRequest:
 
 
 def arrange(request: RangeRequest, kvs: Sequence[KeyValue], more: bool) -> tuple[tuple[KeyValue, ...], bool]:
-    """The records of the answer, and whether there are more: from those that `plain` asks for."""
+    """Apply the revision filters, sort order and limit of a range request to records that were read in key order.
+
+    Returns:
+        The records for the response, and whether further records were cut off.
+    """
     if any(_bounds(request)):
         kvs = [each for each in kvs if _is_within(request, each)]
     if request.sort_order or request.sort_target:
@@ -589,7 +659,7 @@ def arrange(request: RangeRequest, kvs: Sequence[KeyValue], more: bool) -> tuple
 
 
 def without_value(kv: KeyValue) -> KeyValue:
-    """The record, but for its value."""
+    """Return a copy of a record with an empty value."""
     return KeyValue(kv.key, b"", kv.create_revision, kv.mod_revision, kv.version, kv.lease)
 
 
@@ -608,15 +678,15 @@ def _is_within(request: RangeRequest, kv: KeyValue) -> bool:
     ) and request.min_create_revision <= kv.create_revision <= (request.max_create_revision or kv.create_revision)
 
 
-# -- what etcd refuses before it looks at its data ---------------------------------------------------------------------
+# -- validation that needs no stored data ----------------------------------------------------------------------------
 
 
 OPERATIONS_MAX: Final = 128
-"""In each part of a transaction; in those within it, as many as it leaves of that."""
+"""The maximum number of comparisons, or of operations in a branch. A nested transaction gets the unused rest."""
 
 
 def check_request(request: RequestOp) -> None:
-    """Raise EtcdError for a request that etcd refuses, whatever there is."""
+    """Raise EtcdError for a request that etcd refuses regardless of the stored data."""
     _check(request, OPERATIONS_MAX, 1)
     if isinstance(request, TxnRequest):
         _check_writes(request.success)
@@ -642,9 +712,12 @@ def _check(request: RequestOp, operations_max: int, level: int) -> None:
 
 
 def _check_writes(requests: Sequence[RequestOp]) -> tuple[set[bytes], list[Span]]:
-    """Return what is put, and what is deleted. Raise EtcdError if a key is put twice at one revision, or deleted, too.
+    """Check a transaction branch for conflicting writes, and return the keys it puts and the ranges it deletes.
 
-    As etcd, this looks at the transactions among `requests` first, and at what they delete only from there on.
+    Like etcd, this checks nested transactions first, and their deletions apply only to the puts that are checked later.
+
+    Raises:
+        EtcdError: If a key is put twice, or is both put and deleted.
     """
     puts: set[bytes] = set()
     deletes: list[Span] = [(each.key, each.range_end) for each in requests if isinstance(each, DeleteRangeRequest)]

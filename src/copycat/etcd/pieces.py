@@ -1,8 +1,8 @@
-"""Limits the memory and the time on the event loop that large responses take in the gateway.
+"""Bounds the memory and the event-loop time that large responses use in the etcd gateway.
 
-A range has no size limit. The gateway must hold all its records before it answers, because it starts again if the
-revision is compacted between two pages. So it holds them once, however many ranges have them, and encodes them while it
-sends.
+A range has no size limit. The gateway must collect all of its records before it responds, because it starts again if
+the revision is compacted between two pages. To save memory, concurrent ranges share equal records, and a response is
+encoded while it is being sent.
 """
 
 import asyncio
@@ -15,19 +15,23 @@ from weakref import WeakValueDictionary
 from copycat.etcd.messages import KeyValue
 
 PIECE_BYTES: Final = 128 << 10
-"""About so much of a response is encoded at a time. A record is never divided."""
+"""The approximate number of bytes of a response that are encoded at a time. A record is never split."""
 
 WHOLE_BYTES_MAX: Final = 2 << 20
-"""A larger response is encoded twice: first for its size, which HTTP and gRPC send ahead, and then to be sent."""
+"""The largest response whose encoding is kept in memory.
+
+A larger response is encoded twice: first to find its size, which HTTP and gRPC send ahead of the data, and then to send
+it.
+"""
 
 ITEM_BYTES: Final = 100
-"""Counted for each item of a repeated field, besides its key and value."""
+"""The estimated size of each item of a repeated field, in addition to its key and value."""
 
 _key: Final = attrgetter("key")
 
 
 def is_one_piece(message: Mapping[str, Any]) -> bool:
-    """Return whether there is nothing to divide, as in most responses: no transaction, and at most one item."""
+    """Return whether a response needs no splitting: it is not a transaction, and no field has several items."""
     for value in message.values():
         if value.__class__ in (list, tuple) and len(value) > 1:
             return False
@@ -35,7 +39,7 @@ def is_one_piece(message: Mapping[str, Any]) -> bool:
 
 
 def slices(items: Sequence[Any]) -> Iterator[Sequence[Any]]:
-    """Divide the items of a repeated field into slices of about PIECE_BYTES."""
+    """Split the items of a repeated field into slices of about RESPONSE_CHUNK_BYTES."""
     start = 0
     size = 0
     for at, item in enumerate(items):
@@ -52,13 +56,13 @@ def slices(items: Sequence[Any]) -> Iterator[Sequence[Any]]:
 
 
 async def measure(encode: Callable[[], Iterable[bytes]]) -> tuple[int, Iterable[bytes]]:
-    """Find the size of a response, and let other tasks run meanwhile.
+    """Compute the encoded size of a response, and yield to the event loop regularly while doing so.
 
     Args:
-        encode: Returns the encoding in fragments of any size, the same on every call.
+        encode: Returns the encoding in fragments of any size. It must produce the same bytes on every call.
 
     Returns:
-        The size, and the encoding in at least one piece. Those of a large response are encoded on demand.
+        The size, and the encoding in one or more chunks. The chunks of a large response are encoded lazily.
     """
     kept: list[bytes] = []
     size = 0
@@ -90,17 +94,17 @@ def _joined(fragments: Iterable[bytes]) -> Iterator[bytes]:
 
 
 class RangesInFlight:
-    """The ranges of several pages that a gateway is reading or sending. They share the records that are equal."""
+    """The multi-page range reads that a gateway has in progress. They share equal records to save memory."""
 
     def __init__(self) -> None:
         self._ranges = WeakValueDictionary[int, RangeRecords]()
 
     def add(self, records: "RangeRecords") -> None:
-        """Offer these records to other ranges, for as long as something else refers to them."""
+        """Make a range's records available for sharing. Only a weak reference to the list is kept."""
         self._ranges[id(records)] = records
 
     def share(self, page: Sequence[KeyValue]) -> list[KeyValue]:
-        """Return the records of a page, each replaced by an equal one that is in memory already, if there is one."""
+        """Return the records of a page, reusing an equal record from another range wherever there is one."""
         missing = set(page)
         found: dict[KeyValue, KeyValue] = {}
         for other in self._ranges.values():
@@ -115,17 +119,17 @@ class RangesInFlight:
 
 
 class RangeRecords(list[KeyValue]):
-    """The records of one range, in order of their keys.
+    """The records of one range read, in key order.
 
     Args:
-        in_flight: The ranges with which this one shares records, or None if it shares none.
+        in_flight: The other ranges with which to share records, or None to share nothing.
     """
 
     def __init__(self, in_flight: RangesInFlight | None = None) -> None:
         self._in_flight = in_flight
 
     def add_page(self, page: Sequence[KeyValue], more: bool) -> None:
-        """Append the next page. A range that ends with its first page is not worth sharing."""
+        """Append the next page of records. They are shared with other ranges only if the range has several pages."""
         if self._in_flight is not None and (more or self):
             page = self._in_flight.share(page)
             self._in_flight.add(self)

@@ -1,7 +1,7 @@
-"""Encodes the responses of the etcd state machine, and calculates only the size of one that is too large.
+"""Encodes the responses of the etcd state machine. For an oversized response, it computes only the size.
 
-A response is one bytes value, and a transaction can ask for the same records thousands of times. So the state machine
-counts records as it finds them, instead of leaving that to the executor.
+A response is a single bytes value, and a transaction can request the same records thousands of times. The state machine
+therefore adds up record sizes as it reads them, instead of leaving the size check to the executor.
 """
 
 from bisect import bisect_left, bisect_right
@@ -29,19 +29,19 @@ from copycat.io.sizes import PlainSize, encode_within
 from copycat.resource.state import RESULT_BYTES_MAX, Oversized
 
 RECORD_BYTES_MIN: Final = 9
-"""An encoded record has at least so many bytes besides its key and value."""
+"""The minimum number of bytes that an encoded record needs in addition to its key and value."""
 
 BYTES_HEADER: Final = 5
-"""The bytes that MessagePack writes before a large response."""
+"""The size of the header that MessagePack writes before a large bytes value."""
 
 COPIED_BYTES_MAX: Final = 4 << 10
-"""Up to this size, encoding a record is the quickest way to its size."""
+"""The record size up to which encoding the record is the fastest way to find its encoded size."""
 
 SHORT_KEYS_MAX: Final = 32
-"""Reading a range of so few keys is cheaper than summing a block."""
+"""The number of keys up to which reading a range directly is cheaper than computing prefix sums for its size."""
 
 VIEWS_MAX: Final = 8
-"""The sums of so many views are kept. Each takes about 60 bytes for a key."""
+"""The maximum number of views (range filters) whose prefix sums are cached. Each takes about 60 bytes per key."""
 
 Read = Callable[[RangeRequest], RangeResponse]
 
@@ -58,13 +58,13 @@ _WITHOUT_SELECTION: Final[dict[str, Any]] = {
 
 
 def encode_response(response: EtcdMessage) -> bytes | Oversized:
-    """Encode a response that may be too large."""
+    """Encode a response, or return an `Oversized` marker with its size if it exceeds the result limit."""
     data = encode_within(response, RESULT_BYTES_MAX)
     return Oversized(BYTES_HEADER + PlainSize(response, READABLE_DEPTH_MAX).size) if data is None else data
 
 
 def _record_size(record: KeyValue) -> int:
-    """Return the size of an encoded record, without copying a large one."""
+    """Return the encoded size of a record, without copying a large key or value."""
     key_size = len(record.key)
     value_size = len(record.value)
     if key_size + value_size <= COPIED_BYTES_MAX:
@@ -74,7 +74,7 @@ def _record_size(record: KeyValue) -> int:
 
 
 class Keys(Protocol):
-    """The part of `KeySpace` that a response needs."""
+    """The methods of `KeySpace` that are needed to compute the size of a response."""
 
     revision: int
 
@@ -86,13 +86,12 @@ class Keys(Protocol):
 
 
 class _Block(NamedTuple):
-    """The keys between two boundaries, as a view has them.
-
-    Attributes: keys: All of them, in order.
+    """A run of consecutive keys, with the cumulative encoded sizes of the records that pass a range's filters.
 
     Attributes:
-        matches: Those whose revisions are within the bounds of the view.
-        sums: The size of the records of the first 0, 1, 2, ... matches.
+        keys: All keys of the run, in order.
+        matches: The keys whose revisions are within the filters' bounds.
+        prefix_sums: The total encoded size of the first 0, 1, 2, ... matching records.
     """
 
     keys: list[bytes]
@@ -101,10 +100,11 @@ class _Block(NamedTuple):
 
 
 class _RangeSizes:
-    """Calculates the sizes of the ranges of one transaction from prefix sums.
+    """Calculates the encoded sizes of one transaction's range responses from prefix sums.
 
-    The keys are divided into blocks. A block is summed when a range first needs it, and again after a write to it. A
-    *view* is a request without its keys, limit and order: ranges with the same view share their blocks.
+    The keys are divided into blocks. The sums of a block are computed when a range first needs them, and again after a
+    write to the block. A *view* is a range request without its keys, limit and order. Ranges with the same view share
+    their blocks.
     """
 
     def __init__(self, keys: Keys) -> None:
@@ -136,7 +136,10 @@ class _RangeSizes:
                     blocks.pop(number, None)
 
     def _calculate(self, request: RangeRequest) -> tuple[RangeResponse, int] | None:
-        """Return the same as `measure`, or None if the range is short, or its records depend on sorting."""
+        """Compute the result of `measure` from prefix sums, or return None if the range must be read instead.
+
+        That is the case if the range is short, or if sorting decides which records are within its limit.
+        """
         key = request.key
         range_end = request.range_end
         is_open = range_end == EVERYTHING
@@ -175,7 +178,7 @@ class _RangeSizes:
         return RangeResponse(self._keys.revision, (), more, count), _array_growth(limit if more else matched) + size
 
     def _blocks(self, view: RangeRequest, first: int, last: int) -> list[_Block]:
-        """Return the blocks from `first` to `last`, and sum those that are missing."""
+        """Return the key blocks numbered `first` to `last`, and compute the prefix sums of those not yet cached."""
         if view not in self._views and len(self._views) >= VIEWS_MAX:
             del self._views[next(iter(self._views))]
         blocks = self._views.setdefault(view, {})
@@ -186,7 +189,10 @@ class _RangeSizes:
         return [blocks[number] for number in numbers]
 
     def _sum(self, view: RangeRequest, numbers: list[int]) -> Iterator[tuple[int, _Block]]:
-        """Sum adjacent blocks. They are read together, because each read of the past goes through the history."""
+        """Compute the prefix sums of adjacent key blocks, and yield each block with its number.
+
+        The blocks are read together, because every read at an old revision scans the history.
+        """
         found = list(self._keys.find(self._starts[numbers[0]], self._ends[numbers[-1]], view.revision)[1])
         start = 0
         for number in numbers:
@@ -199,7 +205,7 @@ class _RangeSizes:
 
 
 def _array_growth(count: int) -> int:
-    """Return by how many bytes the header of an array exceeds that of an empty one."""
+    """Return how many bytes longer the MessagePack header for `count` items is than that of an empty array."""
     return len(array_header(count)) - 1
 
 
@@ -212,7 +218,7 @@ def _without_records(response: RangeResponse) -> tuple[RangeResponse, int]:
 
 
 class ResponseBudget:
-    """Counts the records of one response. Once they are too many to be sent, it keeps only their sizes."""
+    """Tracks the size of the records in one response. Beyond the size limit, it drops them and only sums sizes."""
 
     __slots__ = ("_keys", "_omitted", "_size_min", "_sizes")
 
@@ -220,10 +226,10 @@ class ResponseBudget:
         self._keys = keys
         self._sizes: _RangeSizes | None = None
         self._size_min = 0
-        self._omitted = 0  # the bytes that the response lacks
+        self._omitted = 0
 
     def take(self, records: tuple[KeyValue, ...]) -> tuple[KeyValue, ...]:
-        """Return the records to put into the response: these, or none if the response is too large."""
+        """Return `records` if they fit into the response. Otherwise add up their size, and return an empty tuple."""
         if not self._omitted:
             size = self._size_min
             for each in records:
@@ -235,19 +241,19 @@ class ResponseBudget:
         return ()
 
     def take_one(self, record: KeyValue) -> KeyValue | None:
-        """Return the record to put into the response, or None if the response is too large."""
+        """Return `record` if it fits into the response. Otherwise add up its size, and return None."""
         if self.take((record,)):
             return record
-        self._omitted -= 1  # for the None
+        self._omitted -= 1  # the None that replaces the record takes one byte
         return None
 
     def read(self, request: RangeRequest, read: Read) -> RangeResponse:
-        """Return the response to a range, with the records that `take` returns.
-
-        Args: request: The range.
+        """Return the response to a range request, without its records if they do not fit.
 
         Args:
-            read: Returns the whole response. Once records are omitted, it is called only where sums do not help.
+            request: The range to read.
+            read: Returns the complete response. After the limit is exceeded, it is called only if prefix sums cannot
+                give the size.
         """
         if not self._omitted:
             response = read(request)
@@ -259,6 +265,6 @@ class ResponseBudget:
         return response
 
     def encode(self, response: EtcdMessage) -> bytes | Oversized:
-        """Encode the response whose records came from this budget."""
+        """Encode the final response, or return an `Oversized` marker with its full size if records were dropped."""
         data = encode_message(response)
         return Oversized(BYTES_HEADER + len(data) + self._omitted) if self._omitted else data

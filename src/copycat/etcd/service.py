@@ -1,4 +1,4 @@
-"""The service for clients of etcd, in whichever form they ask: who may call, and the calls while they are open.
+"""The part of the etcd gateway that gRPC and JSON share: access control, the handlers' lifecycle, and RPC names.
 
 Source: etcd 3.4 and 3.5, `rpc.proto` with its HTTP annotations, `v3lock.proto`, `v3election.proto`.
 """
@@ -35,21 +35,24 @@ RIGHTS: Final[dict[str | None, Right]] = {
     ),
     **dict.fromkeys(("lock/unlock", "election/resign"), Right.WRITE),
 }
-"""What calls need, by their names. Others tell nothing of the keys."""
+"""The rights that each RPC requires. RPCs that are not listed reveal nothing about the keys, and need no right."""
 
 STREAMS: Final = ("watch", "lease/keepalive", "election/observe")
-"""Calls that keep reading or writing for as long as the caller stays."""
+"""The streaming RPCs, which keep reading or writing for as long as the caller stays connected."""
 
 PROMPT_SECONDS: Final = 0.1
-"""A request is admitted by its headers. It is checked again if its body arrives later than this."""
+"""How long the permission check on a request's headers is valid. If the body arrives later, it is repeated."""
 
 CHECK_SECONDS: Final = 5.0
 RETRY_SECONDS: Final = 0.1
-"""The pause before the rights of a caller are checked again, while events wait for that."""
+"""The delay before an undecided permission check is repeated, while watch events wait for its result."""
 
 
 class EtcdService:
-    """Use: `calls = await service.admit(scope, "kv/put")`. The arguments are those of `Etcd`."""
+    """Checks the permissions of etcd clients, and provides the RPC handlers that run their requests.
+
+    Use it as `calls = await service.admit(scope, "kv/put")`. The arguments are the same as for `Etcd`.
+    """
 
     def __init__(
         self,
@@ -70,13 +73,15 @@ class EtcdService:
         self._random = random
         self._history = history
         self._cc = cc
-        self._calls: EtcdCalls | None = None  # while this is open
-        self._checked: dict[Principal | None, int] = {}  # at which revision each could read last
+        self._calls: EtcdCalls | None = None  # None while the service is closed
+        # The last revision at which each caller was confirmed to have the right to read.
+        self._checked: dict[Principal | None, int] = {}
 
     async def open(self) -> None:
-        """Begin the sessions, and announce the URLs. Idempotent while it is open, and it may be opened again.
+        """Open the sessions, and announce the client URLs. Do nothing if the service is already open.
 
-        Raises as `Copycat.open` and `Copycat.create` do; nothing stays open then.
+        A closed service may be opened again. Errors from `Copycat.open` and `Copycat.create` propagate, and leave the
+        service closed.
         """
         if self._calls is None:
             calls = EtcdCalls(self._cc, self._random, kept=self._history)
@@ -88,26 +93,30 @@ class EtcdService:
             self._calls = calls
 
     async def close(self) -> None:
-        """End the sessions. Idempotent."""
+        """Close the sessions. It is safe to call this twice."""
         calls, self._calls = self._calls, None
         if calls is not None:
             await calls.close()
 
     async def admit(self, scope: Scope, call: str | None, *, names_host: bool = True) -> EtcdCalls:
-        """Return the calls for this caller.
+        """Check that a caller may make an RPC, and return the handlers that run on its behalf.
 
-        Raises CallError, and whatever `check` raises, for who must not use this; CallError while it is not open.
+        Errors from the `check` callback propagate.
 
         Args:
-            scope: ASGI's, of its request.
-            call: as in RIGHTS.
-            names_host: the name by which it knows this server has to be known here, too.
+            scope: The ASGI scope of the request.
+            call: The name of the RPC, as in REQUIRED_RIGHTS.
+            check_host: Whether the request's Host header must be an IP address or a known name of this server.
+
+        Raises:
+            CallError: If the caller is refused, or the service is not open.
         """
         self._check_caller(scope, names_host)
         needed = RIGHTS.get(call, NO_RIGHT)
         calls = await self._calls_for(scope, needed)
         is_stream = call in STREAMS
-        # The cluster judges each operation in a caller's own session, but nothing that the gateway does for a caller.
+        # The cluster authorizes each operation in a caller's own session, but not the operations that the gateway makes
+        # in its own session on a caller's behalf.
         may_be_revoked = bool(needed) and calls is self._calls and scope.get(PRINCIPAL) is not None
         if self._check is None or not (is_stream or may_be_revoked):
             return calls
@@ -118,11 +127,11 @@ class EtcdService:
             nonlocal calls, valid_until
             if is_stream or loop.time() > valid_until:
                 calls = await self._calls_for(scope, needed)
-            valid_until = inf  # any other call is finished in the session in which it began
+            valid_until = inf  # a unary call finishes in the session in which it started
             return calls._session
 
         rechecked = copy(calls)
-        rechecked._session = RecheckedSession(find_session)  # type: ignore[assignment]  # they use only its `call`
+        rechecked._session = RecheckedSession(find_session)  # type: ignore[assignment]  # the handlers use only `call`
         rechecked._list()
         return rechecked
 
@@ -133,10 +142,10 @@ class EtcdService:
         return self._calls if cc is None else self._calls.of_caller(cc)
 
     def _check_caller(self, scope: Scope, names_host: bool) -> None:
-        """Raise CallError for who must not use this.
+        """Raise CallError for a request from a web page, or from another host without TLS.
 
-        Any page in a browser can send requests to programs on the same host. Then it says its `Origin`; or its name
-        was made to lead here, and is the `Host`.
+        Any page in a browser can send requests to programs on the same host. Such a request either has an `Origin`
+        header or, with DNS rebinding, has the page's own name in the `Host` header.
         """
         if header(scope, "origin") is not None:
             raise CallError(Code.PERMISSION_DENIED, "web pages may not use this: the request has an Origin")
@@ -150,7 +159,7 @@ class EtcdService:
             raise CallError(Code.PERMISSION_DENIED, "callers from other hosts need TLS, or Etcd(cc, insecure=True)")
 
     def telling(self, scope: Scope, call: str, tell: Tell) -> Tell:
-        """Return what tells a caller of changes, of none that came after its right was taken away."""
+        """Wrap `send` so that a caller receives no watch event that happened after its right to read was revoked."""
 
         async def tell_if_allowed(answer: Message) -> None:
             if answer.get("events"):
@@ -160,7 +169,7 @@ class EtcdService:
         return tell if self._check is None else tell_if_allowed
 
     async def _check_at(self, revision: int, scope: Scope, call: str) -> None:
-        """Raise what refuses a request, asked once for each caller and revision. Wait while that is not known."""
+        """Check the caller's rights once per revision, and raise if they were revoked. Retry while that is unknown."""
         caller = scope.get(PRINCIPAL)
         while self._checked.get(caller) != revision:
             try:
@@ -171,16 +180,16 @@ class EtcdService:
                 self._checked[caller] = revision
 
     async def keep_checking(self, scope: Scope, call: str) -> None:
-        """Raise, as soon as it is seen, what refuses a request that lasts."""
+        """Periodically check the caller's rights during a long-running request, and raise once they are revoked."""
         while self._check is not None:
             await asyncio.sleep(CHECK_SECONDS)
-            with suppress(UndecidedError):  # a request outlasts an outage, during which it reads and writes nothing
+            with suppress(UndecidedError):  # the request survives an outage, in which it cannot read or write
                 await (await self._calls_for(scope, RIGHTS[call])).check()
 
 
 @lru_cache(maxsize=1024)
 def _is_numeric(host: str | None) -> bool:
-    """Whether this is an IP address, which no name server can lead elsewhere."""
+    """Whether `host` is a literal IP address, which DNS rebinding cannot redirect."""
     try:
         return bool(ip_address(host or ""))
     except ValueError:
@@ -237,7 +246,7 @@ METHODS: Final = {
     "v3electionpb.Election/Observe": "election/observe",
     "v3electionpb.Election/Resign": "election/resign",
 }
-"""The calls of etcd by their two names: gRPC's, and what follows /v3/ in the path of the same call as JSON."""
+"""A map from each gRPC method name to the RPC's name in the JSON API, which is its URL path after /v3/."""
 
 _NAMES: Final = {call: method for method, call in METHODS.items()}
 
@@ -248,11 +257,11 @@ INSTEAD: Final = {
     "maintenance/hash": "members compare their states by themselves, and copycat status shows it",
     "maintenance/snapshot": "use copycat backup",
 }
-"""What there is instead of calls that are not answered, by how their names begin."""
+"""The Copycat alternative to suggest for an unsupported RPC, keyed by a prefix of the RPC's name."""
 
 
 def unknown(method: str) -> str:
-    """Refuse a method of gRPC that is not answered, in etcd's words and some that help."""
+    """Return etcd's error text for an unsupported gRPC method, followed by a hint at Copycat's alternative, if any."""
     service, _, name = method.rpartition("/")
     refusal = f"unknown method {name} for service {service}"
     call = METHODS.get(method, "")
@@ -260,5 +269,5 @@ def unknown(method: str) -> str:
 
 
 def method_of(call: str) -> str | None:
-    """gRPC's name of a call; None for what is none."""
+    """Return the gRPC method name for an RPC name such as "kv/put", or None if the RPC is unknown."""
     return _NAMES.get(call)

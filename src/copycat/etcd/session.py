@@ -1,13 +1,14 @@
-"""The session through which requests of etcd's clients reach the store.
+"""The Copycat sessions through which the gateway sends the requests of etcd clients to the store.
 
-A Copycat session delivers a command even if there is no majority for a long time. A client of etcd has given up by
-then: it got "timed out", went to another server, and does not expect its request to be done minutes later. So when a
-request times out while there is no leader, this session is dropped with all that it had not delivered.
+A Copycat session keeps trying to deliver a command, even if there is no quorum for a long time. An etcd client has
+given up by then: it received "timed out", moved to another server, and does not expect its request to be applied
+minutes later. So when a request times out while there is no leader, the session is closed, which drops all its
+undelivered commands.
 
-Another begins then, and also when a client has deleted the store: with a new one.
+A new session then replaces it. That also happens when a client has deleted the store, which is then created again.
 
-Callers whose rights and quotas count have a session each, so that the cluster judges what they do as it judges
-everything else.
+Each caller that is subject to rights and quotas has its own session, so that the cluster enforces them as it does for
+any other client.
 """
 
 import asyncio
@@ -41,29 +42,31 @@ _log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 PATH: Final = ETCD_PATH
-"""Where the store is, in the namespace of the Copycat."""
+"""The path of the etcd store, relative to the namespace of the Copycat instance."""
 
 ANSWER_SECONDS: Final = 5.0
 LEADER_SECONDS: Final = 1.0
-"""So long a request waits for a leader, before anything is sent: most elections are over by then."""
+"""How long a request waits for a leader before it fails without being sent. Most elections take less time."""
 
 UPGRADE_SECONDS: Final = 30.0
-"""So often a setting is tried that not every member knows yet."""
+"""The interval between attempts to set the history length while some members are too old to support it."""
 
 
 class NotLedError(RetryableError):
-    """There is no leader, so nothing was sent."""
+    """The cluster has no leader, so the request was not sent."""
 
 
 class UndecidedError(RetryableError):
-    """No leader has confirmed the rights of a caller, who is neither admitted nor refused."""
+    """A caller's rights could not be confirmed by a leader, so the caller is neither admitted nor refused."""
 
 
 def open_beside(cc: Copycat, timeout: float | None) -> tuple[RaftClient, Copycat]:
-    """Another session on the cluster and the namespace of `cc`, to be opened on whichever loop needs it: the client,
-    and the Copycat on it.
+    """Create an unopened client and Copycat instance for a new session on the same cluster and namespace as `cc`.
 
-    Raises ConfigurationError when `cc` reaches no cluster, as in some tests.
+    They may be opened on any event loop.
+
+    Raises:
+        ConfigurationError: If `cc` is not connected to a real cluster, as in some tests.
     """
     client = cc._client
     if not isinstance(client, RaftClient):
@@ -73,11 +76,13 @@ def open_beside(cc: Copycat, timeout: float | None) -> tuple[RaftClient, Copycat
 
 
 class StoreSession:
-    """Use: `await session.call(lambda store: store.put(request))`.
+    """A session on the etcd store that is replaced if a request times out without a leader, or the store is deleted.
+
+    Use it as `await session.call(lambda store: store.put(request))`.
 
     Args:
-        cc: says where the cluster is.
-        kept: as `history` of `Etcd`.
+        cc: Identifies the cluster to connect to.
+        history: The number of revisions to retain. See `Etcd`.
     """
 
     def __init__(self, cc: Copycat, tasks: TaskOwner, *, kept: int | None = None) -> None:
@@ -85,11 +90,14 @@ class StoreSession:
         self._kept = kept
         self._tasks = tasks
         self._client, self._copycat = open_beside(cc, ANSWER_SECONDS)
-        self._store: EtcdStore | None = None  # None while another session begins
+        self._store: EtcdStore | None = None  # None while a new session is being opened
         self._urls: Sequence[str] = ()
 
     async def open(self, urls: Sequence[str]) -> EtcdStore:
-        """Begin the session, and announce where clients reach this. Raises as `Copycat.open` and `create` do."""
+        """Open the session, create the store if necessary, and announce this gateway's client URLs.
+
+        Errors from `Copycat.open` and `Copycat.create` propagate.
+        """
         self._urls = urls
         await self._copycat.open()
         store = await self._copycat.create(PATH, EtcdStore)
@@ -101,7 +109,7 @@ class StoreSession:
         return store
 
     async def _keep(self, store: EtcdStore, revisions: int) -> None:
-        """Have the store keep the changes of so many revisions, as soon as it can."""
+        """Set the number of revisions that the store retains, and retry until the cluster accepts the command."""
         while store is self._store:
             try:
                 await store.keep(revisions)
@@ -113,30 +121,32 @@ class StoreSession:
             await asyncio.sleep(UPGRADE_SECONDS)
 
     async def close(self) -> None:
-        """End it. Idempotent."""
+        """Close the session. It is safe to call this twice."""
         self._store = None
         await self._copycat.close()
 
     @property
     def is_led(self) -> bool:
-        """Whether the cluster has a leader, as far as is known here."""
+        """Whether this session is connected and knows of a current leader."""
         return self._client.leader is not None and self._client.is_connected
 
     @property
     def notice(self) -> LeaderNotice:
-        """The latest notice of who leads, in which term, and who the members are."""
+        """The latest `LeaderNotice`, which names the leader, the term and the members."""
         return self._client.notice
 
     @property
     def member(self) -> str:
-        """The id of the member that answers here."""
+        """The id of the member that this session is connected to, or "" if it is not connected."""
         return self._client.connected_to or ""
 
     async def call(self, start: Callable[[EtcdStore], Awaitable[T]]) -> T:
-        """Return the result of the operation that `start` starts.
+        """Call `start` with the store, and return the result of the operation that it starts.
 
-        Raises NotLedError without a leader for a second; otherwise as the operation does: TimeoutError after five
-        seconds, and then it has been done, or will not be without a leader.
+        Raises:
+            NotLedError: If there is no leader for one second.
+            TimeoutError: After five seconds. The operation may have been applied. If there is no leader, the session is
+                replaced, so that the operation is not delivered later.
         """
         store = await self.store()
         try:
@@ -152,18 +162,22 @@ class StoreSession:
             raise
 
     async def _missed(self, store: EtcdStore) -> None:
-        """The cluster says that there is no store."""
+        """Replace the session after the cluster has reported that the store does not exist."""
         self._give_up(store, f"a client has deleted {PATH!r} with all keys: clients of etcd begin again with none")
 
     def _give_up(self, store: EtcdStore, why: str) -> None:
-        """Begin another session, if that was not done since `store` was used."""
+        """Log `reason` and start replacing the session, unless it was already replaced since `store` was obtained."""
         if store is self._store:
             _log.warning(why)
             self._store = None
             self._tasks.start(self._renew(), name="renew the session")
 
     async def store(self) -> EtcdStore:
-        """Return the store, once there is a leader. Raises NotLedError without one for a second."""
+        """Wait until the session is open and the cluster has a leader, and return the store.
+
+        Raises:
+            NotLedError: If that takes more than one second.
+        """
         if self._store is not None and self.is_led:
             return self._store
         pauses = Backoff(0.02)
@@ -181,7 +195,7 @@ class StoreSession:
             self._client, self._copycat = open_beside(self._cc, ANSWER_SECONDS)
             try:
                 await self.open(self._urls)
-            except AuthenticationError:  # of a caller, who is refused before it comes here again
+            except AuthenticationError:  # the caller's next request is refused before it reaches this session
                 return
             except CopycatError as error:
                 _log.info("no session for etcd's clients yet: %s", error)
@@ -190,21 +204,24 @@ class StoreSession:
 
 
 class CallerSession(StoreSession):
-    """The session of one caller, on the store of the gateway. It begins with the first call.
+    """A session that accesses the gateway's store with one caller's identity. It is opened on the first call.
 
     Args:
-        cc: opens sessions as this caller.
+        cc: A Copycat instance that opens sessions as this caller.
     """
 
     def __init__(self, cc: Copycat, tasks: TaskOwner, gateway: StoreSession) -> None:
         super().__init__(cc, tasks)
         self._gateway = gateway
         self._beginning = asyncio.Lock()
-        self._seen: EtcdStore | None = None  # the gateway's, of which this one's was made; None before it begins
-        self.used_at = asyncio.get_running_loop().time()  # the request for which it is made may not have begun yet
+        # The gateway's store handle from which this session's handle was derived, or None while the session is not
+        # open.
+        self._seen: EtcdStore | None = None
+        # Start the idle time now, because the request that needs this session may not have used it yet.
+        self.used_at = asyncio.get_running_loop().time()
 
     async def open(self, urls: Sequence[str] = ()) -> EtcdStore:
-        """Begin the session. Raises as `Copycat.open` does."""
+        """Open the caller's session, and return its handle for the store. Errors from `Copycat.open` propagate."""
         await self._gateway.store()  # without a leader, fail after a second as any other request does
         await self._client.open(ANSWER_SECONDS)
         self._seen = await self._gateway.store()
@@ -212,7 +229,7 @@ class CallerSession(StoreSession):
         return self._store
 
     async def close(self) -> None:
-        """End it, until the next call."""
+        """Close the session. The next call opens a new one."""
         await super().close()
         self._seen = None
         self._client, self._copycat = open_beside(self._cc, ANSWER_SECONDS)
@@ -230,14 +247,24 @@ class CallerSession(StoreSession):
         return await super().store()
 
     async def _missed(self, store: EtcdStore) -> None:
-        """Raise PermissionDeniedError if that is why: for a caller without any right there is no store."""
+        """Find out whether the store was deleted or is hidden from this caller, and replace the session if deleted.
+
+        Raises:
+            PermissionDeniedError: If the store still exists. It appears not to exist to a caller who has no right to
+                it.
+        """
         await self._gateway.call(EtcdStore.size)
         if self._gateway._store is self._seen:
             raise PermissionDeniedError(f"no right {place_of(PATH)}")
         self._give_up(store, f"{PATH!r} was made again")
 
     async def check(self) -> None:
-        """Raise PermissionDeniedError if the caller may not read any more, UndecidedError if that is not known."""
+        """Verify that the caller may still read the store.
+
+        Raises:
+            PermissionDeniedError: If the caller has lost the right to read.
+            UndecidedError: If the cluster cannot confirm the right at the moment.
+        """
         try:
             await self.call(lambda store: store.with_consistency(ConsistencyLevel.SERIALIZABLE).size())
         except (RetryableError, IndeterminateError, SessionError, TimeoutError, UnknownResourceError) as error:
@@ -245,17 +272,18 @@ class CallerSession(StoreSession):
 
 
 class RecheckedSession:
-    """Does each operation of a request in the session that is right for its caller at that moment.
+    """A session proxy that checks the caller's rights again, and selects the session, before each operation.
 
-    A request may have been admitted to the gateway's own session, before its caller needed a right or was revoked.
+    A request may have been admitted to the gateway's own session before rights were enforced for its caller, or before
+    the caller's rights were revoked.
 
     Args:
-        find: Returns that session, or raises what refuses the caller.
+        find_session: Returns the session to use, or raises an error if the caller is refused.
     """
 
     def __init__(self, find: Callable[[], Awaitable[StoreSession]]) -> None:
         self._find = find
 
     async def call(self, start: Callable[[EtcdStore], Awaitable[T]]) -> T:
-        """See `StoreSession.call`."""
+        """Select the caller's current session, and run an operation in it like `StoreSession.call`."""
         return await (await self._find()).call(start)

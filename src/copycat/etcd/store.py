@@ -1,4 +1,4 @@
-"""EtcdStore: etcd's keys, leases and history as a resource. Programs call it with etcd's own messages."""
+"""The client-side handle of the resource that stores etcd's keys, leases and history."""
 
 from asyncio import Future
 from collections.abc import AsyncGenerator, Callable, Sequence
@@ -43,13 +43,13 @@ from copycat.resource.resource import SessionClient
 R = TypeVar("R")
 
 ATTEMPTS_MAX: Final = 20
-"""So often a range of many pages is begun again, each time because more has changed meanwhile than is kept."""
+"""The maximum number of attempts at a multi-page range, which restarts if its revision is compacted meanwhile."""
 
 _REFUSALS: Final = {each.number: each for each in EtcdRefusal if each.number}
 
 
 def _answer(kind: type[R]) -> Callable[[Any], R]:
-    """Return a function that makes a response of a result, or raises why there is none."""
+    """Return a function that decodes a state machine result into a response, or raises if the result is a refusal."""
     decode = message_decoder(kind)
 
     def read(result: bytes | int) -> R:
@@ -74,11 +74,11 @@ _size: Final = _answer(SizeResponse)
 
 
 class EtcdStore(Resource, machine=EtcdMachine):
-    """A store as a cluster of etcd has it, shared by path. `await cc.create("etcd", EtcdStore)`.
+    """A key-value store with etcd's data model. Create it with `await cc.create("etcd", EtcdStore)`.
 
-    Calls raise at once what etcd refuses whatever there is, futures what it refuses because of that: EtcdError, with
-    nothing done. Otherwise as `Resource`; TooLargeError for a request of more than 1 MiB. Every response has the
-    `revision` of the store.
+    A refused request raises EtcdError and has no effect. An invalid request raises immediately; a refusal that depends
+    on the stored data is raised by the future. A request of more than 1 MiB raises TooLargeError. Other errors are as
+    for any `Resource`. Every response contains the `revision` of the store.
     """
 
     def __init__(self, context: ResourceContext) -> None:
@@ -92,7 +92,7 @@ class EtcdStore(Resource, machine=EtcdMachine):
         self.on_event(machine.DELETED, self._on_deleted, keeps_handle=False)
 
     def as_client(self, client: SessionClient) -> "EtcdStore":
-        """The same store, as another client on the same cluster uses it."""
+        """Return a handle for the same store that sends its calls through another client of the same cluster."""
         return EtcdStore(replace(self._context, client=client))
 
     # -- keys ----------------------------------------------------------------------------------------------------------
@@ -100,16 +100,18 @@ class EtcdStore(Resource, machine=EtcdMachine):
     async def range(
         self, request: RangeRequest, *, consistency: ConsistencyLevel | None = None, timeout: Timeout = ...
     ) -> RangeResponse:
-        """The records of a key or of a range, as they were at one moment, however many pages they take.
+        """Read a key or a range of keys at a single revision, even if the result takes several pages.
 
-        Raises OverloadedError if there is no such moment, because so much changes that the past is soon forgotten.
+        Raises:
+            OverloadedError: If the store changes so fast that the revision is always compacted before the last page is
+                read.
         """
         return await self._range_into(RangeRecords(), request, consistency, timeout)
 
     async def _range_into(
         self, kvs: RangeRecords, request: RangeRequest, consistency: ConsistencyLevel | None, timeout: Timeout = ...
     ) -> RangeResponse:
-        """Do what `range` does, and collect the pages in `kvs`."""
+        """Read a range like `range`, and collect the pages in `kvs`."""
         check_request(request)
         asked = plain(request)
         for _ in range(ATTEMPTS_MAX):
@@ -129,29 +131,31 @@ class EtcdStore(Resource, machine=EtcdMachine):
             except EtcdError as error:
                 if asked.revision > 0 or error.refusal is not EtcdRefusal.COMPACTED:
                     raise
-                continue  # what there was at the first page is gone: begin again
+                continue  # the revision of the first page was compacted, so start again
             return RangeResponse(first.revision, *arrange(request, kvs, page.more), first.count)
         raise OverloadedError(
             f"range on {self.path!r}: too much changes while so many records are read: ask for less at a time"
         )
 
     def put(self, request: PutRequest, *, timeout: Timeout = ...) -> Future[PutResponse]:
-        """Write a value."""
+        """Write the value of a key."""
         return self._write(request, _put, "put", timeout)
 
     def delete_range(self, request: DeleteRangeRequest, *, timeout: Timeout = ...) -> Future[DeleteRangeResponse]:
-        """Delete a key or a range."""
+        """Delete a key or a range of keys."""
         return self._write(request, _delete, "delete", timeout)
 
     def txn(
         self, request: TxnRequest, *, consistency: ConsistencyLevel | None = None, timeout: Timeout = ...
     ) -> Future[TxnResponse]:
-        """Do several things at one revision, or none.
-
-        Its result has at most 15 MiB. One that is larger raises TooLargeError; see its `outcome`.
+        """Execute a transaction atomically, at one revision.
 
         Args:
-            consistency: of one that only reads.
+            consistency: The consistency level, which applies only to a read-only transaction.
+
+        Raises:
+            TooLargeError: If the result exceeds 15 MiB. The error's `outcome` shows whether the transaction was
+                applied.
         """
         check_request(request)
         if request.writes:
@@ -159,14 +163,17 @@ class EtcdStore(Resource, machine=EtcdMachine):
         return self._read(request, _txn, "txn", consistency, timeout)
 
     def compact(self, revision: int, *, timeout: Timeout = ...) -> Future[CompactionResponse]:
-        """Forget what was before `revision`."""
+        """Discard the history before `revision`."""
         return self.command(machine.COMPACT, revision, timeout=timeout, decode=_compaction, what="compact")
 
     def keep(self, revisions: int, *, timeout: Timeout = ...) -> Future[None]:
-        """Keep the changes of so many revisions from now on, however many bytes they are; 0: as at first, 10,000
-        changes with 8 MiB. What one revision changes is only kept if it is no more than that.
+        """Set the number of revisions whose changes the store retains, regardless of their total size.
 
-        Raises NotYetSupportedError until every member runs a release that has this.
+        0 restores the default of 10,000 changes or 8 MiB. A single revision is retained only if its changes fit within
+        that default.
+
+        Raises:
+            NotYetSupportedError: Until every member runs a release that supports this command.
         """
         if revisions.__class__ is not int or not 0 <= revisions <= KEPT_MAX:
             raise ConfigurationError(
@@ -177,10 +184,10 @@ class EtcdStore(Resource, machine=EtcdMachine):
     # -- leases --------------------------------------------------------------------------------------------------------
 
     def grant_lease(self, id: int, ttl: int, *, timeout: Timeout = ...) -> Future[LeaseResponse]:
-        """Begin a lease: what is put with it goes when it has not been kept alive for `ttl` seconds, 2 at least.
+        """Create a lease. Its keys are deleted when it has not been renewed for `ttl` seconds, which is at least 2.
 
         Args:
-            id: a number of 64 bits other than 0, which the caller draws.
+            id: A non-zero 64-bit integer that the caller chooses at random.
         """
         if ttl > TTL_MAX:
             raise EtcdError(EtcdRefusal.TTL_TOO_LARGE)
@@ -189,38 +196,44 @@ class EtcdStore(Resource, machine=EtcdMachine):
         return self.command(machine.GRANT, id, ttl, timeout=timeout, decode=_lease, what="grant a lease")
 
     def keep_lease_alive(self, id: int, *, timeout: Timeout = ...) -> Future[LeaseResponse]:
-        """Let a lease have all its time from now on. `ttl` is 0 if there is none of this id."""
+        """Renew a lease for its full TTL. The response's `ttl` is 0 if the lease does not exist."""
         return self.command(machine.KEEP_ALIVE, id, timeout=timeout, decode=_lease, what="keep a lease alive")
 
     def revoke_lease(self, id: int, *, timeout: Timeout = ...) -> Future[LeaseResponse]:
-        """End a lease, and delete its keys."""
+        """Revoke a lease, and delete its keys."""
         return self.command(machine.REVOKE, id, timeout=timeout, decode=_lease, what="revoke a lease")
 
     def lease_time_to_live(self, id: int, *, timeout: Timeout = ...) -> Future[TimeToLiveResponse]:
-        """Ask how long a lease lives if it is not kept alive, and what goes with it."""
+        """Return the remaining time of a lease, and the keys that are attached to it."""
         return self.query(machine.TIME_TO_LIVE, id, timeout=timeout, decode=_time_to_live, what="look at a lease")
 
     def leases(self, *, timeout: Timeout = ...) -> Future[LeasesResponse]:
-        """All leases."""
+        """Return the ids of all leases."""
         return self.query(machine.LEASES, timeout=timeout, decode=_leases, what="list leases")
 
     # -- changes -------------------------------------------------------------------------------------------------------
 
     async def changes(self, after: int, *, timeout: Timeout = ...) -> tuple[int, list[KeyEvent]]:
-        """Return the changes after the revision `after`, in order, or the first part of them: and up to which revision
-        that is all. There is more if the store's revision is higher.
+        """Read one page of the changes that follow the revision `after`.
 
-        Raises EtcdError with `compact_revision` when some of it is not kept any more.
+        Returns:
+            The last revision that the page covers, and the events in order. More changes exist if the store's revision
+            is higher.
+
+        Raises:
+            EtcdError: If some of the changes were compacted. The error has a `compact_revision`.
         """
         upto, _, *changes = await self._ask(after, ConsistencyLevel.LINEARIZABLE, timeout)
         return upto, list(map(_event, rows(changes, 4)))
 
     async def follow(self, after: int | None = None) -> AsyncGenerator[tuple[int, list[KeyEvent]], None]:
-        """Yield the changes after the revision `after`, in parts as `changes` has them, for as long as it is asked for;
-        and now and then that nothing changed. None: from now on. The first part is empty, and says where this begins.
+        """Yield the changes after the revision `after` indefinitely, in pages like those that `changes` returns.
 
-        Goes on when a session is lost, a leader changes, or there is no contact for a while. Raises EtcdError as
-        `changes` does.
+        With None, start at the current revision. The first page is empty and reports the starting revision, and later
+        pages are sometimes empty too. The stream survives a lost session, a change of leader and a temporary outage.
+
+        Raises:
+            EtcdError: If some of the changes were compacted.
         """
         parts = follow(Feed(f"watch on {self.path!r}", self._news.add, self._ask), after)
         try:
@@ -246,19 +259,20 @@ class EtcdStore(Resource, machine=EtcdMachine):
     # -- the gateways --------------------------------------------------------------------------------------------------
 
     def announce(self, member: str, urls: Sequence[str], *, timeout: Timeout = ...) -> Future[None]:
-        """Say where clients reach the gateway of a member: its id, and its URLs."""
+        """Store the URLs at which clients can reach the etcd gateway of a member."""
         return self.command(machine.ANNOUNCE, member, *urls, timeout=timeout, what="announce")
 
     def urls(self, *, timeout: Timeout = ...) -> Future[UrlsResponse]:
-        """Ask where clients reach each member's gateway."""
+        """Return the client URLs of each member's etcd gateway."""
 
         return self.query(machine.URLS, timeout=timeout, decode=_urls, what="urls")
 
     def size(self, *, timeout: Timeout = ...) -> Future[SizeResponse]:
-        """Ask how much the keys and values are."""
+        """Return the total size of all keys and values."""
         return self.query(machine.SIZE, timeout=timeout, decode=_size, what="size")
 
-    # -- how it travels ------------------------------------------------------------------------------------------------
+    # -- sending requests
+    # ------------------------------------------------------------------------------------------------
 
     def _write(self, request: RequestOp, decode: Callable[[Any], R], what: str, timeout: Timeout) -> Future[R]:
         check_request(request)
