@@ -1,4 +1,4 @@
-"""Storage: the log, snapshots, term and vote of a member, on disk or in memory."""
+"""Stores a member's log, snapshots, term and vote, on disk or in memory."""
 
 from typing import TYPE_CHECKING
 
@@ -11,7 +11,8 @@ if TYPE_CHECKING:
     from copycat.io.storage.snapshot_file import SnapshotFile, SnapshotHeader
     from copycat.io.storage.snapshots import Snapshots
     from copycat.io.storage.storage import Storage, StorageLevel
-else:  # who only waits for another process to hold a directory needs its lock alone
+# Import lazily: a process that only waits for another process to serve a directory needs just the lock.
+else:
     __getattr__ = load_later(
         __name__,
         {

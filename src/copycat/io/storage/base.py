@@ -1,13 +1,14 @@
-"""Shared by all logs: the order of blocks, reading, and knowing what is durable.
+"""The logic that the disk log and the memory log share: appending, reading, and tracking which blocks are durable.
 
-A block can be read as soon as it is appended, and is durable later. `take_flush` hands all appends since the last flush
-to a job, which may run on any thread. Then `flushed`, on the loop's thread, advances `durable_index`. One job runs at a
-time. If the log is truncated meanwhile, the job proves less, because its indices may be rewritten.
+A block can be read as soon as it is appended, and becomes durable later. `take_flush` returns a job that writes
+everything appended since the last flush, and that may run on any thread. Afterwards `complete_flush`, called on the
+event-loop thread, advances `durable_index`. Only one flush runs at a time. If the log is truncated during a flush, the
+flush counts only up to the truncation point, because the indices after it may be rewritten.
 
-In memory are the newest records, the terms, and the places of some records: there is no object per old block.
+Memory holds the most recent records, the terms, and the file offsets of some records. There is no object per old block.
 
-A log may begin after a snapshot instead of at index 1. Its *base* is the position before its first block. The base
-moves up when segments are discarded, and when the log is reset.
+A log may start after a snapshot instead of at index 1. Its *base* is the position just before its first block. The base
+advances when segments are discarded, and when the log is reset.
 
 Source: protocol §1, §1.7; docs/decisions/0007-the-block-is-the-unit.md, 0008-flushing-beside-the-loop.md.
 """
@@ -32,13 +33,17 @@ from copycat.io.storage.record import (
     read_chain,
 )
 
-SPARSE_BYTES = 64 << 10  # one index entry per this much file: at most this is scanned before the record sought
+# The offset index has one entry per this many bytes of a segment, so a lookup scans at most this many bytes.
+SPARSE_BYTES = 64 << 10
 
 
 class RecordCache:
-    """The newest records of the log as encoded bytes, which the garbage collector does not look into.
+    """An in-memory cache of the most recent log records, contiguous up to the last block.
 
-    Contiguous up to the last block. `limit_bytes` None never evicts.
+    The records are stored as encoded bytes, which the garbage collector does not traverse.
+
+    Args:
+        limit_bytes: The size above which old records are evicted. None disables eviction.
     """
 
     def __init__(self, limit_bytes: int | None) -> None:
@@ -46,14 +51,14 @@ class RecordCache:
         self.size_bytes = 0
         self._firsts = array("Q")
         self._records: list[bytes] = []
-        self._head = 0  # blocks before it are evicted and wait to be compacted
+        self._head = 0  # records before this position are evicted, but not yet removed from the list
 
     def __len__(self) -> int:
         return len(self._records) - self._head
 
     @property
     def first_index(self) -> int | None:
-        """The first cached index; None if nothing is cached."""
+        """The first log index in the cache, or None if the cache is empty."""
         return self._firsts[self._head] if len(self) else None
 
     def push(self, first_index: int, record: bytes) -> None:
@@ -62,19 +67,25 @@ class RecordCache:
         self.size_bytes += len(record)
 
     def newest(self, first_index: int) -> bytes | None:
-        """The last record, if its block begins at `first_index`."""
+        """Return the last cached record if its block starts at `first_index`, and otherwise None."""
         return self._records[-1] if self._firsts and self._firsts[-1] == first_index else None
 
     def records_from(self, index: int) -> Iterator[bytes]:
-        """The records from the one holding `index`, or from the first that is cached, to the end."""
+        """Iterate over the cached records, starting with the record that contains `index`.
+
+        If that record has been evicted, the iteration starts with the oldest cached record.
+        """
         return map(self._records.__getitem__, range(max(self._find(index), self._head), len(self._records)))
 
     def _find(self, index: int) -> int:
-        """The position of the block holding `index`; before the head if it is evicted."""
+        """Return the list position of the record that contains `index`, or `_head - 1` if it was evicted."""
         return bisect_right(self._firsts, index, lo=self._head) - 1
 
     def evict(self, durable_index: int) -> None:
-        """Shrink to the limit, sparing the last block and all that is not durable: those are nowhere else."""
+        """Evict the oldest records until the cache fits its size limit.
+
+        The last record is never evicted. Nor is a record that is not yet durable, because the cache has its only copy.
+        """
         limit = self.limit_bytes
         if limit is None or self.size_bytes <= limit:
             return
@@ -83,7 +94,7 @@ class RecordCache:
         self._compact()
 
     def discard_before(self, index: int) -> None:
-        """Forget the blocks before the one holding `index`, given that the log reaches that far."""
+        """Drop the records that precede the record containing `index`. The log must extend at least to `index`."""
         position = self._find(index)
         while self._head < position:
             self._drop_head()
@@ -110,7 +121,10 @@ class RecordCache:
 
 
 class IndexSteps:
-    """A number that changes at some indices, and holds until the next of them: no object for each."""
+    """A compact map from ranges of log indices to numbers, such as terms or file offsets.
+
+    Each entry applies from its first index up to the next entry. The entries are stored in arrays, not as objects.
+    """
 
     def __init__(self) -> None:
         self._firsts = array("Q")
@@ -120,12 +134,12 @@ class IndexSteps:
         return len(self._firsts)
 
     def push(self, first_index: int, number: int) -> None:
-        """From this index on it is `number`."""
+        """Map `first_index` and all later indices to `number`."""
         self._firsts.append(first_index)
         self._numbers.append(number)
 
     def at(self, index: int, since: int = 0) -> int:
-        """The number at `index`; 0 if none was noted from `since` to there."""
+        """Return the number that applies at `index`, or 0 if no entry starts between `since` and `index`."""
         position = bisect_right(self._firsts, index) - 1
         return self._numbers[position] if position >= 0 and self._firsts[position] >= since else 0
 
@@ -135,7 +149,7 @@ class IndexSteps:
             self._numbers.pop()
 
     def discard_before(self, index: int) -> None:
-        """Forget what no longer holds at `index`."""
+        """Drop the entries whose ranges end before `index`."""
         ended = max(0, bisect_right(self._firsts, index) - 1)
         del self._firsts[:ended], self._numbers[:ended]
 
@@ -143,14 +157,20 @@ class IndexSteps:
         del self._firsts[:], self._numbers[:]
 
 
-# first index, count, term, kind, body size in bytes, chain after, log time: a block without its body
+# A block without its body: first index, count, term, kind, body size in bytes, checksum chain, and log time.
 BlockInfo = tuple[int, int, int, int, int, int, int]
 
 
 class LogBase(msgspec.Struct, frozen=True):
-    """A place in a log to stand on: the end of a committed block, and all that the next block must follow.
+    """A position from which a log can continue: the end of a committed block, such as the last block in a snapshot.
 
-    `index` is 0 for the beginning of all logs, and then so is everything else. `time` is log time in milliseconds.
+    All fields are 0 at the very start of a log.
+
+    Attributes:
+        index: The last index of the block.
+        term: The term of the block.
+        chain: The running CRC-32 of all block bodies up to and including this block.
+        time: The log time of the block, in milliseconds.
     """
 
     index: int
@@ -163,21 +183,36 @@ ORIGIN = LogBase(0, 0, 0, 0)
 
 
 class Flush:
-    """Work that makes blocks up to `last_index` durable. `run` on any thread, then `Log.flushed` on the loop's."""
+    """A job that makes the log durable up to `last_index`.
+
+    Call `run` on any thread, and then `BaseLog.complete_flush` on the event-loop thread.
+    """
 
     def __init__(self, last_index: int) -> None:
         self.last_index = last_index
 
     def run(self) -> None:
-        """Write and sync. An OSError means the disk has failed: end the process, never run another flush."""
+        """Write the pending records and sync them to disk.
+
+        Raises:
+            OSError: If the write fails. Unless the error is transient, such as a full disk, the disk has failed: the
+                process must exit without running another flush.
+        """
 
 
 class BaseLog:
-    """Blocks in order from `first_index`. Used on one thread, except for the jobs it hands out.
+    """The base class of the Raft log: a sequence of blocks that starts at `first_index`.
 
-    `base` is where the first block begins. `last_index`, `last_term`, `last_time` and `last_chain` belong to the last
-    block, to the base where there is none. `durable_index` is never above `last_index` nor below the base.
-    `faulty_from` is the first index once durable and now lost, or None.
+    A log is used on a single thread. Only the jobs that it returns may run on other threads.
+
+    Attributes:
+        base: The position just before the first block.
+        last_index: The last index of the last block. In an empty log, this and the next three values come from `base`.
+        last_term: The term of the last block.
+        last_time: The log time of the last block.
+        last_chain: The running checksum after the last block.
+        durable_index: The highest index that is known to be on disk, between `base.index` and `last_index`.
+        faulty_from: The first index that was once durable and has been lost, or None.
     """
 
     __slots__ = (
@@ -194,21 +229,21 @@ class BaseLog:
         self.durable_index = base.index
         self.faulty_from: int | None = None
         self.pending_bytes = 0
-        self._must_flush = False  # though nothing was appended
+        self._must_flush = False  # a flush is needed even if nothing was appended
         self._floor = base.index
         self._cache = RecordCache(cache_bytes)
         self._terms = IndexSteps()
         self._flush: Flush | None = None
-        self._flush_cap = 0  # the highest index the outstanding flush may prove
+        self._flush_cap = 0  # the highest index that the flush in flight can make durable
 
     @property
     def first_index(self) -> int:
-        """The first index that can be read, or the next to be appended to an empty log."""
+        """The first index that can be read, or the next index to be appended if the log is empty."""
         return self.base.index + 1
 
     @property
     def is_faulty(self) -> bool:
-        """Whether blocks once durable were lost: the member must not vote until it is refilled."""
+        """Whether the log has lost durable blocks. If so, the member must not vote until it has caught up."""
         return self.faulty_from is not None
 
     @property
@@ -217,11 +252,15 @@ class BaseLog:
 
     @property
     def needs_flush(self) -> bool:
-        """Whether `take_flush` would find work, were none outstanding."""
+        """Whether there are changes that no flush has taken yet."""
         return self._must_flush or self.pending_bytes > 0
 
     def append(self, block: Block) -> None:
-        """Add `block` after the last; readable at once. Raises: LogError unless it follows exactly."""
+        """Append `block` to the log. It can be read immediately, and becomes durable with the next flush.
+
+        Raises:
+            LogError: If the block's index, term or checksum does not continue the log.
+        """
         if block.first_index != self.last_index + 1:
             raise LogError(f"block {block.first_index} does not follow index {self.last_index}")
         if block.chain_before != self.last_chain:
@@ -229,7 +268,7 @@ class BaseLog:
         if block.term < self.last_term:
             raise LogError(f"block {block.first_index} has term {block.term}, the log has reached {self.last_term}")
         if zlib.crc32(block.body, block.chain_before) != block.chain:
-            # Written like this it would look torn or rotten at the next start, and an acknowledged block be lost.
+            # Recovery would treat this block as torn or corrupt, and an acknowledged block would be lost.
             raise LogError(f"block {block.first_index} carries a chain that is not its body's")
         record = encode_record(block, self.durable_index)
         self._place(block.first_index, record)
@@ -237,27 +276,32 @@ class BaseLog:
         self._remember(block, record)
 
     def read(self, first_index: int, last_index: int, max_bytes: int) -> list[Block]:
-        """Whole blocks from the one holding `first_index` to `last_index`, at least one, about `max_bytes` long.
+        """Return whole blocks, from the block that contains `first_index` up to `last_index`, within about `max_bytes`.
 
-        Empty if `first_index` is beyond the log. Raises: CorruptionError if a block has rotted on disk; LogError if
-        `first_index` was compacted.
+        The result has at least one block, unless `first_index` is past the end of the log.
+
+        Raises:
+            CorruptionError: If a block is corrupt on disk.
+            LogError: If `first_index` has been compacted.
         """
         return [block_of(record) for record in self._select(first_index, last_index, max_bytes)]
 
     def read_records(self, first_index: int, last_index: int, max_bytes: int) -> tuple[bytes, int]:
-        """Read as `read` does, but the encoded records joined for the wire, and the last index they reach.
+        """Read blocks like `read`, but return them as concatenated encoded records, ready to be sent.
 
-        (b"", first_index - 1) if `first_index` is beyond the log.
+        Returns:
+            The bytes and the last index that they contain, or `(b"", first_index - 1)` if `first_index` is past the end
+            of the log.
         """
         if last_index == self.last_index and (newest := self._cache.newest(first_index)) is not None:
-            return newest, last_index  # as nearly always
+            return newest, last_index  # the common case
         records = self._select(first_index, last_index, max_bytes)
         if not records:
             return b"", first_index - 1
         return b"".join(records), decode_header(records[-1], 0, BODY_BYTES_MAX).last_index
 
     def blocks_info(self) -> Iterator[BlockInfo]:
-        """Every block in order, without bodies. The log must not change meanwhile."""
+        """Yield the header fields of every block, in order. The log must not change during the iteration."""
         cached = self._cache.first_index or self.last_index + 1
         for header in chain(self._stored_headers(cached), map(header_of, self._records_from(cached))):
             yield (
@@ -271,7 +315,11 @@ class BaseLog:
             )
 
     def term_at(self, index: int) -> int:
-        """The term of `index`, which the log or its base holds; 0 for index 0. Raises: LogError outside the log."""
+        """Return the term of the entry at `index`, which must be in the log or be its base. Index 0 has term 0.
+
+        Raises:
+            LogError: If `index` is outside the log.
+        """
         if index == self.base.index:
             return self.base.term
         if not self.base.index < index <= self.last_index:
@@ -279,19 +327,28 @@ class BaseLog:
         return self._terms.at(index)
 
     def chain_at(self, index: int) -> int:
-        """The chain after `index`, which ends a block or is the base; 0 for index 0. Raises: LogError elsewhere."""
+        """Return the running checksum of the log at `index`, which is 0 for index 0.
+
+        Raises:
+            LogError: If `index` is neither the last index of a block nor the log's base.
+        """
         if index == self.last_index:
             return self.last_chain
         return self._block_ending_at(index).chain
 
     def protect(self, index: int) -> None:
-        """Promise that nothing up to `index` is ever truncated, because it is committed. Never lowered."""
+        """Mark the entries up to `index` as committed, so that truncating them is an error.
+
+        A lower index than in an earlier call has no effect.
+        """
         self._floor = max(self._floor, index)
 
     def truncate_after(self, index: int) -> None:
-        """Remove all blocks above `index`, which ends a block or is the base's; nothing if the log ends there.
+        """Remove all blocks after `index`, which must be the last index of a block or the log's base.
 
-        Raises: LogError inside a block; InvariantError below the base and what `protect` promised.
+        Raises:
+            LogError: If `index` is in the middle of a block.
+            InvariantError: If `index` is below the base, or below an index passed to `mark_committed`.
         """
         if index >= self.last_index:
             return
@@ -308,14 +365,14 @@ class BaseLog:
         self._cut(index)
 
     def roll(self) -> None:
-        """A snapshot is taken of what is there now: keep what follows apart, so that this can go as soon as may be."""
+        """Start a new segment with the next record, so that the entries covered by a new snapshot can be discarded."""
 
     def discard_before(self, index: int) -> None:
-        """Forget what lies wholly before `index`, as far as it is stored apart from the rest: the base moves up.
+        """Compact the log by discarding whole segments (in memory, whole blocks) before `index`, and advance the base.
 
-        The caller guarantees that a durable snapshot covers every index below `index`, and so does the one that would
-        be used if that had rotted: it names the *older* of the two that are kept. What is not durable stays whatever
-        `index` is; so does the end of the log, and all of a faulty log, which a repair may need.
+        The caller guarantees that both retained snapshots are durable and cover every index below `index`, so that the
+        older snapshot can be used if the newer one is corrupt. Blocks that are not durable and the end of the log are
+        never discarded. Nothing is discarded from a faulty log, because a repair may need it.
         """
         index = min(index, self.durable_index + 1)
         if self.is_faulty or index <= self.first_index:
@@ -328,16 +385,18 @@ class BaseLog:
             self._cache.discard_before(self.first_index)
 
     def reset(self, base: LogBase) -> None:
-        """Void all there is: the log stands on the snapshot that ends at `base`, which is durable, and is empty.
+        """Discard the whole log, and restart it empty after the durable snapshot that ends at `base`.
 
-        All up to the base is durable at once, because the snapshot covers it; the files follow with the next flush,
-        and a start before that finds the snapshot and does the same. A flush that is out proves nothing any more.
+        Everything up to `base` is durable immediately, because the snapshot covers it. The files are updated by the
+        next flush. If the member restarts before then, recovery finds the snapshot and resets the log again. A flush
+        that is in flight no longer advances `durable_index`.
 
-        A faulty log stays faulty, from the base on if not further up: the snapshot has what was lost below it, but the
-        member may have acknowledged more than that, and nothing tells how much. `clear_fault` ends it, when the member
-        holds again all that its leader had.
+        A faulty log stays faulty, from `base` or a later index. The snapshot restores the entries that were lost below
+        it, but the member may have acknowledged an unknown number of later entries. `clear_fault` is called once the
+        member has caught up with its leader.
 
-        Raises: InvariantError below the base and what `protect` promised.
+        Raises:
+            InvariantError: If `base` is below the current base, or below an index passed to `mark_committed`.
         """
         check(base.index >= self._floor, "a log is never reset to below what is committed", base.index, self._floor)
         check(base.index >= 1, "a log is reset to the end of a snapshot", base.index)
@@ -349,7 +408,7 @@ class BaseLog:
         self._void()
 
     def take_flush(self) -> Flush | None:
-        """All pending bytes as one job; None if there are none or a job is outstanding."""
+        """Return a job that writes all pending changes, or None if there are none or a flush is already in flight."""
         if self._flush is not None or not (self.pending_bytes or self._must_flush):
             return None
         flush = self._make_flush()
@@ -359,7 +418,7 @@ class BaseLog:
         return flush
 
     def flushed(self, flush: Flush) -> tuple[int, int]:
-        """Take note that `flush` ran; returns the durable index and its term, for the core."""
+        """Record that `flush` has finished, and return the new durable index and its term for the Raft core."""
         if flush is not self._flush:
             raise broken("the flush that ends is the one outstanding")
         self._flush = None
@@ -370,10 +429,10 @@ class BaseLog:
         return durable, self.last_term if durable == self.last_index else self.term_at(durable)
 
     def close(self) -> None:
-        """Close the files. Flushes nothing; no job may be running."""
+        """Close the log's files without flushing. No job may be running."""
 
     def _stand_on(self, base: LogBase) -> None:
-        """Be an empty log on this base, in memory."""
+        """Reset the in-memory state to an empty log that starts after `base`."""
         self._terms.clear()
         self._cache.clear()
         self.base = base
@@ -408,7 +467,7 @@ class BaseLog:
         return records
 
     def _records_from(self, index: int) -> Iterator[bytes]:
-        """The records from the one holding `index` to the end."""
+        """Yield the encoded records from the record that contains `index` to the end of the log."""
         if index > self.last_index:
             return
         cached = self._cache.first_index or self.last_index + 1
@@ -417,7 +476,11 @@ class BaseLog:
         yield from self._cache.records_from(index)
 
     def _block_ending_at(self, index: int) -> Header:
-        """The header of the block that ends at `index`, with its chain; one made up for the base. Raises: LogError."""
+        """Return the header of the block that ends at `index`, or a synthetic header if `index` is the log's base.
+
+        Raises:
+            LogError: If no block in the log ends at `index`.
+        """
         base = self.base
         if index == base.index:
             return Header(0, 0, index, 1, base.term, base.time, 0, 0, 0, base.chain)
@@ -435,38 +498,38 @@ class BaseLog:
         return LogError(f"index {index} is outside the log, which ends at {self.last_index}")
 
     def _place(self, first_index: int, record: bytes) -> None:
-        """Plan where a new record goes."""
+        """Assign a new record its location on disk. The base implementation does nothing."""
 
     def _cut(self, index: int) -> None:
-        """Plan what follows a truncation to `index`."""
+        """Plan the file changes for a truncation after `index`. The base implementation does nothing."""
 
     def _drop(self, index: int) -> LogBase:
-        """Forget what lies before `index` and can go; where the log begins then."""
+        """Discard as much storage before `index` as possible, and return the log's new base."""
         raise NotImplementedError
 
     def _void(self) -> None:
-        """Plan what follows a reset."""
+        """Plan the file changes for a reset of the log. The base implementation does nothing."""
 
     def _make_flush(self) -> Flush:
         return Flush(self.last_index)
 
     def _stored_headers(self, stop_index: int) -> Iterator[Header]:
-        """The headers of all records that are no longer cached, which are those up to `stop_index`, exclusive."""
+        """Yield the headers of the records before `stop_index`, which have been evicted from the cache."""
         return iter(())
 
     def _stored_records(self, index: int, stop_index: int) -> Iterator[bytes]:
-        """Records no longer cached, from the one holding `index` up to `stop_index`, exclusive."""
+        """Yield evicted records from disk, from the record that contains `index` up to but excluding `stop_index`."""
         raise NotImplementedError
 
 
 def header_of(record: bytes) -> Header:
-    """The header of a sound record, its chain read rather than computed."""
+    """Decode the header of a record that is known to be valid, reading its stored checksum without verifying it."""
     header = decode_header(record, 0, BODY_BYTES_MAX)
     header.chain = read_chain(record, HEADER_BYTES + header.body_bytes)
     return header
 
 
 def block_of(record: bytes) -> Block:
-    """The block of a sound record, which is not verified again."""
+    """Decode a record that is known to be valid into a block, without verifying its body again."""
     header = header_of(record)
     return block_with(header, record[HEADER_BYTES : HEADER_BYTES + header.body_bytes])

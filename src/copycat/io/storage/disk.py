@@ -1,10 +1,10 @@
-"""The small file interface through which Copycat does everything to a disk, and what its errors mean.
+"""The file-system interface through which Copycat does all disk I/O, and the classification of I/O errors.
 
-So tests can put a disk beneath it that tears pages, forgets directory entries and fails to sync.
+Tests replace the implementation with a disk that tears pages, loses directory entries and fails to sync.
 
-A disk tells of its failure when it is written to, synced or read. Then nothing on it may be tried again. Every other
-error, such as too many open files or a directory that was moved, is trouble of the host, and says nothing of the disk:
-what was to be done is put off, and done once it is possible.
+If a write, sync or read reports a disk failure, no operation on that disk may be retried. Any other error, such as too
+many open files or a moved directory, is a transient problem of the host and does not indicate a disk failure. In that
+case the operation is postponed, and retried later.
 
 Source: protocol §1.5; reliability §4.
 """
@@ -44,69 +44,99 @@ class File(Protocol):
 
 
 class LockHandle(Protocol):
-    """A lock, held until `close`."""
+    """A lock that is held until `close` is called."""
 
     def close(self) -> None: ...
 
 
 class DirectoryLock(LockHandle, Protocol):
-    """The lock of a directory.
+    """An exclusive lock on a data directory.
 
     Attributes:
-        may_move: whether its path may come to lead to another, so that `check` makes sense.
+        may_move: Whether the directory can be moved or replaced while it is locked, so that `check` is needed.
     """
 
     may_move: bool
 
     def check(self) -> None:
-        """Raises: DirectoryGoneError if the path leads to another directory now, or to none; DirectoryInUseError if
-        another process has locked it all the same; OSError if nothing is known."""
+        """Verify that this process still has exclusive use of the directory at its original path.
+
+        Raises:
+            DirectoryGoneError: If the path no longer exists, or now refers to a different directory.
+            DirectoryInUseError: If another process has locked the directory too.
+            OSError: If the check itself fails.
+        """
 
     def note(self, line: str, *, there: bool) -> None:
-        """Let the lock file say this as well, or no longer. Raises: OSError."""
+        """Add `line` to the lock file if `present` is true, and otherwise remove it.
+
+        Raises:
+            OSError: If the lock file cannot be written.
+        """
 
 
 class Disk(Protocol):
-    """Files and directories by path. Names become durable with `sync_directory`, not before."""
+    """The file-system operations that storage uses. Changes to file names become durable only with `sync_directory`."""
 
     def open(self, path: str, *, create: bool = False) -> File:
-        """Open for reading and writing. `create` makes a missing file. Raises: FileNotFoundError."""
+        """Open a file for reading and writing.
+
+        Raises:
+            FileNotFoundError: If the file does not exist and `create` is false.
+        """
 
     def make_directory(self, path: str) -> None:
-        """Make the directory and its parents unless there; only the owner may enter it."""
+        """Create a directory and its parents if they are missing, accessible only to the owner."""
 
     def list(self, path: str) -> "list[str]":
-        """The names in a directory, sorted."""
+        """Return the sorted names of the entries in a directory."""
 
     def exists(self, path: str) -> bool:
-        """Whether there is such a file or directory. Raises: OSError if that is not known: no reason to write one."""
+        """Return whether a file or directory exists at `path`.
+
+        Raises:
+            OSError: If that cannot be determined. The caller must not assume that the file is missing and create it.
+        """
 
     def rename(self, source: str, target: str) -> None: ...
     def remove(self, path: str) -> None: ...
     def sync_directory(self, path: str) -> None: ...
     def free_space(self, path: str) -> int:
-        """Return how many bytes more this process may write into the directory at `path`, as far as the disk can
-        tell. Raises: OSError if it cannot."""
+        """Return the number of bytes available to this process on the file system that contains `path`.
+
+        Raises:
+            OSError: If the file system does not report its size.
+        """
 
     def total_space(self, path: str) -> int:
-        """Return how many bytes the disk with the directory at `path` has, free or not. Raises: as `free_space`."""
+        """Return the total size in bytes of the file system that contains `path`.
+
+        Raises:
+            OSError: If the file system does not report its size.
+        """
 
     def lock(self, path: str) -> LockHandle:
-        """Lock the file at `path` against other processes, one's own children among them.
+        """Lock the file at `path` against all other processes, including children of this process.
 
-        Raises: DirectoryInUseError naming the holder.
+        Raises:
+            DirectoryInUseError: If another process holds the lock. The message names that process.
         """
 
     def lock_directory(self, path: str, notes: Sequence[str] = (), inherited: Sequence[str] = ()) -> DirectoryLock:
-        """Lock the directory at `path`, through the file LOCK_FILE in it, which says who has it, and then `notes`;
-        and those of `inherited` that the last who had it left there.
+        """Lock the directory at `path`, and write a description of this process to its lock file.
 
-        Raises: as `lock`.
+        Args:
+            path: The directory.
+            notes: Additional lines to write to the lock file.
+            inherited: Lines to retain in the lock file if the previous lock holder left them there.
+
+        Raises:
+            DirectoryInUseError: If another process holds the lock. The message names that process.
         """
 
 
 class OsFile:
-    """A file of the operating system. `read` and `write_at` are safe on two threads at once."""
+    """A `File` backed by a file descriptor. `read` and `write_at` may be called from two threads at once."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
@@ -142,13 +172,16 @@ class OsFile:
 
 
 class OsDisk:
-    """The disk of the operating system. Files are 0600 and directories 0700: logs hold users' data.
+    """A `Disk` backed by the real file system. Files get mode 0600 and directories 0700, because logs hold user data.
 
-    It can keep to one directory, which is then the same for it wherever that is moved: see `Place`.
+    It can pin one directory, and then accesses that directory by descriptor even if it is moved. See `PinnedDirectory`.
 
     Args:
-        group: of this host, by its name or number, to which the directory is given that is entered. Then files are 0660
-            and directories 2770 there, for every disk. Raises: as `group_number`.
+        group: The name or number of a Unix group to share the pinned directory with. Files in that directory then get
+            mode 0660 and subdirectories 2770, whichever `OsDisk` creates them.
+
+    Raises:
+        ConfigurationError: If `group_number` does not accept `group`.
     """
 
     def __init__(self, group: str | int | None = None) -> None:
@@ -156,9 +189,13 @@ class OsDisk:
         self._place: Place | None = None
 
     def enter(self, path: str) -> None:
-        """Make the directory unless it is there, and keep to it until `leave`. Harmless when repeated.
+        """Create the directory if necessary, and access it by descriptor until `unpin_directory` is called.
 
-        Raises: OSError; ConfigurationError if it cannot be the group's.
+        It is safe to call this twice.
+
+        Raises:
+            OSError: If the directory cannot be created or opened.
+            ConfigurationError: If the directory cannot be shared with the configured group.
         """
         if self._place is None:
             self.make_directory(path)
@@ -170,15 +207,18 @@ class OsDisk:
             self._place = place
 
     def leave(self) -> None:
-        """Follow its path again, as that of every other directory. Harmless when repeated."""
+        """Close the pinned directory, and access it by path again. It is safe to call this twice."""
         place, self._place = self._place, None
         if place is not None:
             place.close()
 
     @property
     def is_in_place(self) -> bool:
-        """Whether its path still leads to the directory that was entered, with its data. Raises: OSError if that is not
-        known."""
+        """Whether the pinned directory, if there is one, and its data are still at their original path.
+
+        Raises:
+            OSError: If that cannot be determined.
+        """
         return self._place is None or self._place.is_in_place
 
     def _place_of(self, path: str) -> Place | None:
@@ -186,7 +226,7 @@ class OsDisk:
 
     @contextlib.contextmanager
     def _find(self, path: str) -> Iterator[tuple[str, int | None]]:
-        """A name for `path`, and the directory to which that is relative."""
+        """Yield a `(name, dir_fd)` pair for `path`. The descriptor is None outside the pinned directory."""
         if (place := self._place_of(path)) is None:
             yield path, None
         else:
@@ -227,7 +267,7 @@ class OsDisk:
             os.close(listed)
 
     def exists(self, path: str) -> bool:
-        # os.path.exists says False after any error, and so of a file whose inode the disk cannot read.
+        # os.path.exists returns False after any error, even for a file whose inode the disk cannot read.
         try:
             self._stat(path)
         except (FileNotFoundError, NotADirectoryError):
@@ -265,34 +305,46 @@ class OsDisk:
     def _file_system(self, path: str) -> os.statvfs_result:
         place = self._place_of(path)
         system = os.statvfs(path if place is None else place.descriptor)
-        if system.f_blocks <= 0 or system.f_frsize <= 0:  # as ramfs, and FUSE without a statfs handler
+        if system.f_blocks <= 0 or system.f_frsize <= 0:  # for example ramfs, or FUSE without a statfs handler
             raise OSError(errno.ENOTSUP, "its file system reports no size", path)
         return system
 
     def identity(self, path: str) -> int:
-        """Return a number that tells the file at `path` from every copy of it. Raises: FileNotFoundError."""
+        """Return the inode number of the file at `path`, which distinguishes the file from any copy of it.
+
+        Raises:
+            FileNotFoundError: If the file does not exist.
+        """
         return self._stat(path).st_ino
 
     def lock(self, path: str) -> LockHandle:
         lock = lock_file(path, lambda: self._open(path, os.O_RDWR | os.O_CREAT))
         try:
             lock.write(f"{describe_process()}\n")
-        except BaseException:  # a full disk, too: without its handle the lock could not be given back
+        # Release the lock after any error, including a full disk: the caller gets no handle to release it with.
+        except BaseException:
             lock.close()
             raise
         return lock
 
     def locked_by(self, path: str) -> str | None:
-        """See `holder_of`."""
+        """Return a description of the process that holds the lock file at `path`, or None if it is not locked."""
         return holder_of(path)
 
     def lock_unchanged(self, path: str) -> LockHandle:
-        """Lock a file that is there, and leave what it says. Raises: FileNotFoundError; and as `lock`."""
+        """Lock an existing file without changing its contents.
+
+        Raises:
+            FileNotFoundError: If the file does not exist.
+            DirectoryInUseError: If another process holds the lock.
+        """
         return lock_file(path, lambda: self._open(path, os.O_RDWR))
 
     def lock_directory(self, path: str, notes: Sequence[str] = (), inherited: Sequence[str] = ()) -> DirectoryLock:
-        """Lock a directory as every Disk does; this one keeps to it then: as long as before, or until the lock is
-        closed."""
+        """Lock a directory as described in `Disk.lock_directory`.
+
+        If no directory is pinned yet, this also pins the directory until the lock is closed.
+        """
         if self._place is not None:
             return PlaceLock(self._place, notes, inherited, on_close=lambda: None)
         self.make_directory(path)
@@ -301,14 +353,20 @@ class OsDisk:
 
 
 def read_whole(disk: Disk, path: str) -> bytes:
-    """All of a file. Raises: OSError."""
+    """Read and return the entire contents of a file.
+
+    Raises:
+        OSError: If the file cannot be opened or read.
+    """
     with contextlib.closing(disk.open(path)) as file:
         return file.read(0, file.size())
 
 
 def _sync(descriptor: int, *, data_only: bool) -> None:
-    """Sync a file or directory. On macOS fsync stops at the drive's own cache; F_FULLFSYNC goes through it, on file
-    systems that have it: HFS, APFS, FAT and UDF. Others, such as SMB, refuse it, and are synced as far as they can.
+    """Flush a file or directory to stable storage.
+
+    On macOS, fsync does not flush the drive's own cache, so this uses F_FULLFSYNC. HFS, APFS, FAT and UDF support it.
+    Other file systems, such as SMB, reject it, and get a plain fsync instead.
 
     Source: fsync(2) and fcntl(2) of macOS.
     """
@@ -317,7 +375,7 @@ def _sync(descriptor: int, *, data_only: bool) -> None:
             fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
         except OSError as error:
             if error.errno not in (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL):
-                raise  # a sync that failed is never tried again in another way
+                raise  # a failed sync is never retried, even with another system call
             os.fsync(descriptor)
     elif data_only:
         os.fdatasync(descriptor)
@@ -342,26 +400,26 @@ ADVICE: Final = {
     errno.EAGAIN: "this host is short of something: end some programs",
     errno.EINTR: "it was interrupted",
 }
-"""Of each kind of trouble that passes, what a person can do so that it does."""
+"""Advice for the operator, by errno, for each I/O error that is transient and does not indicate a disk failure."""
 
 
 def is_full(error: BaseException) -> bool:
-    """Whether a disk refused because there is not enough room."""
+    """Return whether `error` means that the disk is full or a disk quota is exceeded."""
     return isinstance(error, OSError) and error.errno in FULL
 
 
 def passes(error: BaseException) -> bool:
-    """Whether this is trouble of the host, a full disk included, and says nothing against the disk."""
+    """Return whether `error` is a transient problem of the host, such as a full disk, rather than a disk failure."""
     return isinstance(error, OSError) and error.errno in ADVICE
 
 
 def describe(error: BaseException) -> str:
-    """Trouble that passes, and what to do about it."""
+    """Return a message that describes a transient I/O error and tells the operator how to resolve it."""
     number = error.errno if isinstance(error, OSError) else None
     said = os.strerror(number).lower() if number is not None else str(error)
     return f"{said}: {ADVICE.get(number or 0, 'see the log of the system')}"
 
 
 def failure(error: OSError, what: str, path: str) -> OSError:
-    """The error of a disk that has failed, whatever number it gave: a write or a sync that is not tried again."""
+    """Wrap the error of a failed write or sync as EIO, so that it counts as a disk failure and is never retried."""
     return OSError(errno.EIO, f"{what} failed: {error}", path)

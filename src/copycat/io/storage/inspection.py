@@ -1,12 +1,12 @@
-"""Inspects a data directory without changing it: what is there, whether it is sound, and what a start would do with it.
+"""Inspects a data directory without changing it: its contents, any corruption, and what recovery would do.
 
-An `Inspection` has the findings. Each `Damage` says what it means for the member, and what a person can do.
+The result is an `Inspection`. Each `Damage` in it explains the effect on the member, and what the operator can do.
 
-Every checksum is verified. The code that opens logs (`recovery.read_log`) also judges the log here; this module adds
-where the damage is, and what it costs.
+Every checksum is verified. The log is evaluated by the same code that recovers it at startup (`recovery.read_log`).
+This module adds the location of each corruption, and its consequences.
 
-A directory in use changes while it is read: a file may disappear, and one that is being written looks damaged. So the
-inspection is repeated, and reports only damage that it finds each time.
+A directory that is in use changes while it is read: a file may disappear, and a file that is being written looks
+corrupt. The inspection is therefore repeated, and reports damage only if every attempt finds some.
 
 Source: protocol §1.2, §1.3, §1.7, §1.8, §10.1.
 """
@@ -30,7 +30,7 @@ from copycat.io.storage.segment import (
 from copycat.io.storage.snapshot_file import SnapshotFile, open_snapshot, parse_snapshot_file_name
 from copycat.io.storage.snapshots import DIVERGED_SUFFIX
 
-LOOKS_MAX = 5  # at a directory in use
+LOOKS_MAX = 5  # for a directory that is in use
 LEFTOVERS = {
     ".torn": "the torn end that a start cut off a segment",
     ".faulty": "a segment set aside, because it or one before it was damaged",
@@ -44,7 +44,7 @@ _PLACE = re.compile(r"(?P<path>\S.*?) at byte (?P<offset>\d+): (?P<what>.*)", re
 
 @dataclass(slots=True, kw_only=True)
 class Damage:
-    """Bytes that do not verify. `offset` is None where the whole file is meant."""
+    """Corruption found in a data directory, with advice for the operator. `offset` is None for a whole file."""
 
     path: str
     offset: int | None
@@ -54,10 +54,15 @@ class Damage:
 
 @dataclass(slots=True, kw_only=True)
 class SegmentReport:
-    """One segment. `state`: "in force", "written" (the one appended to), "hidden" by newer ones, or "damaged".
+    """The result of inspecting one log segment file.
 
-    `last_index` is that of the last sound record, first index - 1 for none; `end` where the sound records end in the
-    file, and `chain` and `term` belong to the last of them.
+    Attributes:
+        last_index: The last index of the last valid record, or `first_index - 1` if there is no valid record.
+        end: The file offset at which the valid records end.
+        term: The term of the last valid record.
+        chain: The running checksum after the last valid record.
+        state: "in force" for a sealed segment of the current log, "written" for the segment being appended to, "hidden"
+            for a segment that newer segments supersede, or "damaged".
     """
 
     path: str
@@ -75,7 +80,12 @@ class SegmentReport:
 
 @dataclass(slots=True, kw_only=True)
 class SnapshotReport:
-    """One snapshot. `chunks` counts those read to its end; `is_sound`: all of it verifies."""
+    """The result of inspecting one snapshot file.
+
+    Attributes:
+        chunks: The number of chunks that were read successfully.
+        is_valid: Whether the whole file passed verification.
+    """
 
     path: str
     index: int
@@ -91,17 +101,16 @@ class SnapshotReport:
 
 @dataclass(slots=True, kw_only=True)
 class Inspection:
-    """A data directory as it was found, or one file.
+    """The result of inspecting a data directory, or a single snapshot or backup file.
 
     Attributes:
-        metadata: the newest sound copy.
-        first_index: of the sound log that goes on from the newest sound snapshot, last_index = first_index - 1 for
-            none.
-        last_index: of the sound log that goes on from the newest sound snapshot, last_index = first_index - 1 for none.
-        faulty_from: the first index that was durable and is lost
-        lost_to: the highest that is known to have been, at least.
-        diverged_at: the index at which the member's state was found not to be that of the others, 0 for none.
-        notes: what is no damage, and worth knowing.
+        metadata: The newest valid copy of the metadata.
+        first_index: The first index of the valid log that continues the newest valid snapshot.
+        last_index: The last index of that log, or `first_index - 1` if it is empty.
+        faulty_from: The first index that was once durable and has been lost.
+        lost_to: The highest lost index that is known to have been durable. Later entries may have been lost too.
+        diverged_at: The index at which the member's state was found to differ from the other members' state, or 0.
+        notes: Observations for the operator that do not indicate damage.
     """
 
     where: str
@@ -121,7 +130,7 @@ class Inspection:
 
     @property
     def newest(self) -> SnapshotFile | None:
-        """The newest sound snapshot."""
+        """The newest valid snapshot, or None if there is none."""
         return max(
             (each.file for each in self.snapshots if each.is_sound and each.file is not None),
             key=lambda file: file.header.index,
@@ -130,14 +139,21 @@ class Inspection:
 
     @property
     def is_single(self) -> bool:
-        """Whether no other member has a copy."""
+        """Whether the directory belongs to a single-member cluster, so that no other member has a copy of the data."""
         return self.metadata is not None and len(self.metadata.incarnations) == 1
 
 
 def inspect_directory(disk: Disk, directory: str, *, in_use_by: str | None = None) -> Inspection:
-    """Read all of a data directory. `in_use_by` names the process that has it open, None: none has.
+    """Read and verify every file in a data directory, without changing anything.
 
-    Raises: ForeignDirectoryError for a format of a newer release; OSError.
+    Args:
+        disk: The disk to read from.
+        directory: The path of the data directory.
+        in_use_by: A description of the process that has the directory open, or None if it is not in use.
+
+    Raises:
+        ForeignDirectoryError: If a file has the format of a newer release.
+        OSError: If a file cannot be read.
     """
     looks = 1 if in_use_by is None else LOOKS_MAX
     while True:
@@ -156,7 +172,12 @@ def inspect_directory(disk: Disk, directory: str, *, in_use_by: str | None = Non
 
 
 def inspect_file(disk: Disk, path: str) -> Inspection:
-    """Read all of one snapshot or backup. Raises: as `inspect_directory`."""
+    """Read and verify a single snapshot or backup file.
+
+    Raises:
+        ForeignDirectoryError: If the file has the format of a newer release.
+        OSError: If the file cannot be read.
+    """
     found = Inspection(where=path)
     report = _snapshot(disk, path, None, found)
     if report is not None:
@@ -169,9 +190,12 @@ def inspect_file(disk: Disk, path: str) -> Inspection:
 
 
 def blocks_of(disk: Disk, found: Inspection, first_index: int) -> Iterator[Block]:
-    """The blocks of the sound log, from the one that holds `first_index` on. Raises: RecordError, OSError.
+    """Yield the valid blocks of an inspected log, starting with the block that contains `first_index`.
 
-    A directory in use may lose a file meanwhile: FileNotFoundError.
+    Raises:
+        RecordError: If a record is corrupt.
+        OSError: If a file cannot be read. In a directory that is in use, a file may have been removed since the
+            inspection, which raises FileNotFoundError.
     """
     reports = [each for each in found.segments if each.state in ("in force", "written", "damaged") and each.records]
     for order, report in enumerate(reports):
@@ -248,7 +272,7 @@ def _look_at_metadata(disk: Disk, directory: str, found: Inspection) -> None:
 
 
 def _snapshot(disk: Disk, path: str, named: tuple[int, int] | None, found: Inspection) -> SnapshotReport | None:
-    """Inspect a snapshot file; notes its damage. None if not even its header can be read."""
+    """Verify a snapshot file, add any damage to `found`, and return a report, or None if its header is unreadable."""
     report: SnapshotReport | None = None
     try:
         file = open_snapshot(disk, path)
@@ -284,7 +308,11 @@ def _snapshot(disk: Disk, path: str, named: tuple[int, int] | None, found: Inspe
 
 
 def _look_at_segments(disk: Disk, directory: str, inventory: Inventory, found: Inspection) -> dict[str, str]:
-    """Report every segment; by path, why the sound records of those in force end before they should."""
+    """Add a report for every segment file to `found`.
+
+    Returns:
+        For each active segment whose valid records end too early, the reason, keyed by path.
+    """
     problems: dict[str, str] = {}
     in_force = {segment.path for segment in inventory.view}
     for order, segment in enumerate(inventory.view):
@@ -308,7 +336,7 @@ def _look_at_segments(disk: Disk, directory: str, inventory: Inventory, found: I
 
 
 def _read_segment(disk: Disk, segment: Found, stop: int | None, problems: dict[str, str]) -> SegmentReport:
-    """Read the records of one segment, up to `stop`; None: as far as they go."""
+    """Verify a segment's records up to index `stop`, or to the end if `stop` is None, and return a report."""
     data = read_whole(disk, segment.path)
     report = _report(segment, len(data))
     if segment.header is None:
@@ -340,8 +368,11 @@ def _read_segment(disk: Disk, segment: Found, stop: int | None, problems: dict[s
 
 
 def _forgive_a_gap(disk: Disk, report: SegmentReport, problems: dict[str, str]) -> None:
-    """Forgive a gap between a segment and one whose header is damaged, which is no damage of the first: the other may
-    have begun again after a snapshot, which only its header could tell. Unless there is more in the file, or was."""
+    """Mark a segment as undamaged if its only problem is an index gap before a segment with a corrupt header.
+
+    The later segment may have restarted the log after a snapshot, which only its header could show. The gap still
+    counts as damage if the earlier segment has data after its valid records, or shows that later entries were durable.
+    """
     data = read_whole(disk, report.path)
     if report.end and not written_from(data, report.end) and _watermark(data, report) <= report.last_index:
         del problems[report.path]
@@ -349,7 +380,7 @@ def _forgive_a_gap(disk: Disk, report: SegmentReport, problems: dict[str, str]) 
 
 
 def _look_at_end(disk: Disk, report: SegmentReport, found: Inspection, problems: dict[str, str]) -> None:
-    """The last segment: is what lies after its sound records torn, or was it durable?"""
+    """Determine whether the bytes after the last segment's valid records are a torn write or lost durable data."""
     data = read_whole(disk, report.path)
     rest = written_from(data, report.end)
     watermark = max(_watermark(data, report), highest_watermark(data, report.end, report.end + len(rest), 0))
@@ -369,7 +400,7 @@ def _look_at_end(disk: Disk, report: SegmentReport, found: Inspection, problems:
 
 
 def _watermark(data: bytes, report: SegmentReport) -> int:
-    """The highest index that the segment's header and its sound records say was durable."""
+    """Return the highest index that the segment's header or any of its valid records marks as durable."""
     highest = decode_segment_header(data, report.path).synced_index
     offset = SEGMENT_HEADER_BYTES
     while offset < report.end:
@@ -397,7 +428,7 @@ def _report(segment: Found, size: int) -> SegmentReport:
 
 
 def _judge(disk: Disk, inventory: Inventory, base: LogBase, problems: dict[str, str], found: Inspection) -> None:
-    """Judge what the log and the newest sound snapshot make together, and what that means for each damage."""
+    """Record in `found` which log entries are usable or lost, and add advice for each damaged file."""
     start = [base]
     last = [base.index]
 

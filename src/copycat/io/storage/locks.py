@@ -1,12 +1,13 @@
-"""Locks on files and directories, which the system takes away when their process ends.
+"""Locks on files and directories, which the operating system releases when the process exits.
 
-A data directory is locked twice. No clean-up can remove the lock of the directory itself by mistake. The file
-`lock` in it says who has locked it, and is all that earlier releases lock. A person may remove that file as "stale", or
-put back an old copy of it; then the process that holds the directory creates it again.
+A data directory is locked twice. The lock on the directory itself cannot be deleted by mistake. The file `lock` in the
+directory names the process that holds it, and is the only thing that earlier releases lock. If an operator deletes that
+file as "stale", or restores an old copy of it, the process that holds the directory recreates it.
 
-Some file systems let two processes take the same lock. There, the content of the file decides. Each process writes its
-own text, and a thread reads the file twice a second. A process that already uses the directory objects to a foreign
-text by writing its own again. A newcomer waits for that objection before it writes any data, and then gives up.
+Some file systems let two processes acquire the same lock. On those, the contents of the lock file decide. Each process
+writes a unique text, and a thread reads the file twice a second. If the process that already uses the directory finds
+another process's text, it objects by writing its own text again. A new process waits for such an objection before it
+writes any data, and releases the lock if it sees one.
 
 Source: flock(2).
 """
@@ -38,51 +39,60 @@ from copycat.util.open_files import (
 
 LOCK_FILE = "lock"
 DATA_FILE = "metadata-a"
-"""It is made when a member begins in a directory, and then written in place for as long as the data exists."""
+"""The file whose inode identifies a directory's data. It is created when a member first starts, and never replaced."""
 
 UNNAMED = "copycat-new-"
-"""How the name begins of what is made for a group, until it has its rights."""
+"""The temporary name prefix of a new group-shared file or directory, used until its permissions are set."""
 UNNAMED_SECONDS = 600.0
-"""An older one is of a process that was killed just then."""
+"""The age after which a temporary file is assumed to have been left by a killed process, and is removed."""
 
 OWN_NAMES = re.compile(r"lock|next|socket|keeper\.log|clients|metadata-[ab](\.tmp)?|copycat-\d+-\d+\.[a-z.]+")
-"""Of the files that Copycat makes in a data directory. Whatever else is there is not given to a group."""
+"""Matches the names of the files that Copycat creates in a data directory. Only these are shared with a group."""
 
 NOT_SUPPORTED = (errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS)
-"""What file systems answer to a call that they do not implement."""
+"""The error numbers that file systems return for a system call that they do not implement."""
 
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 
 
 class Place:
-    """The directory that `path` leads to now, which stays the same one, whatever its name leads to later.
+    """An open directory that is accessed by descriptor, so that it stays the same directory if its path changes.
 
-    Housekeeping moves, deletes and exchanges directories while programs use them: `rm -r`, a switched link, a volume
-    that goes away. So a process opens its directory once, and reaches everything in it from there. Whether its data is
-    still what others find at the path is a question of its own, which `is_in_place` answers.
+    Operators move, delete and replace directories while programs use them, for example with `rm -r`, by switching a
+    symbolic link, or by unmounting a volume. A process therefore opens its directory once, and accesses every file
+    relative to that descriptor. `is_at_original_path` reports whether other processes still find the same data at
+    `path`.
 
-    No link in the directory is followed. What root makes there belongs to the directory's owner, and what any user
-    makes in the directory of a group to that group.
+    Symbolic links inside the directory are never followed. Files that root creates there are given to the directory's
+    owner. In a directory that is shared with a group, every new file is given to that group.
+
+    Source: openat(2).
 
     Attributes:
-        descriptor: -1 once it is closed. Raises: OSError. Source: openat(2).
+        descriptor: The directory's file descriptor, or -1 after `close`.
+
+    Raises:
+        OSError: If the directory cannot be opened.
     """
 
     def __init__(self, path: str) -> None:
         self.path = path
         self._inside = path.rstrip("/") + "/"
         self.descriptor = kept_from_children(lambda: os.open(path, _DIRECTORY))
-        self._data = -1  # open, so that no other file gets its number
+        self._data = -1  # held open, so that no other file can reuse its inode number
         self._finding = threading.Lock()
 
     def holds(self, path: str) -> bool:
-        """Whether `path` is that of this directory, or of something in it."""
+        """Return whether `path` is this directory's path or a path below it."""
         return path == self.path or path.startswith(self._inside)
 
     @property
     def is_in_place(self) -> bool:
-        """Whether the path leads to it, and the data in it is the one that was there before: neither removed nor
-        replaced by a copy. Raises: OSError if that is not known."""
+        """Whether `path` still refers to this directory, and its data has not been removed or replaced with a copy.
+
+        Raises:
+            OSError: If that cannot be determined.
+        """
         try:
             if not os.path.samestat(os.stat(self.path), os.fstat(self.descriptor)):
                 return False
@@ -94,13 +104,13 @@ class Place:
         with self._finding:
             if self._data < 0:
                 path = f"{self._inside}{DATA_FILE}"
-                with contextlib.suppress(FileNotFoundError):  # no member has begun here yet
+                with contextlib.suppress(FileNotFoundError):  # no member has started here yet
                     self._data = kept_from_children(lambda: self.open(path, os.O_RDONLY | os.O_CLOEXEC))
         return True
 
     @contextlib.contextmanager
     def find(self, path: str) -> Iterator[tuple[str, int]]:
-        """Find what to call the file at `path`, and the descriptor of the directory in which that is its name."""
+        """Yield the file name of `path` and a descriptor of its parent directory, without following symbolic links."""
         *folders, name = path[len(self._inside) :].split("/")
         within = self.descriptor
         opened = -1
@@ -116,10 +126,10 @@ class Place:
                 os.close(opened)
 
     def open(self, path: str, flags: int) -> int:
-        """Open as os.open does, with O_CREAT for a file that only the users of the directory may read."""
+        """Open a file in this directory like `os.open`. A new file is accessible only to the directory's users."""
         with self.find(path) as (name, within):
             if flags & os.O_CREAT and (owner := owner_in(self.descriptor)) is not None:
-                flags &= ~os.O_CREAT  # only what is made here is given away
+                flags &= ~os.O_CREAT  # change the owner only of a file that this call creates
                 with contextlib.suppress(FileNotFoundError):
                     return os.open(name, flags | os.O_NOFOLLOW, dir_fd=within)
                 with contextlib.suppress(FileExistsError):
@@ -127,8 +137,11 @@ class Place:
             return os.open(name, flags | os.O_NOFOLLOW, 0o600, dir_fd=within)
 
     def _make(self, name: str, within: int, flags: int, owner: Owner) -> int:
-        """A file of a group gets its name last. If its maker were killed before it had its rights, no other user could
-        take over."""
+        """Create a file that belongs to `owner`, and return its descriptor.
+
+        A group-shared file is created under a temporary name, and linked to its final name once its permissions are
+        set. Otherwise a process that was killed in between would leave a file that no other user could take over.
+        """
         if not owner.is_group:
             return _given(os.open(name, flags, 0o600, dir_fd=within), owner)
         unnamed = _unnamed()
@@ -140,12 +153,12 @@ class Place:
             os.close(made)
             raise
         finally:
-            with contextlib.suppress(OSError):  # `share` does it then
+            with contextlib.suppress(OSError):  # if this fails, `share_with_group` removes the file later
                 os.unlink(unnamed, dir_fd=self.descriptor)
         return made
 
     def make_directory(self, path: str) -> None:
-        """Make one in it, unless it is there."""
+        """Create a subdirectory, unless it already exists."""
         with self.find(path) as (name, within):
             owner = owner_in(self.descriptor)
             if owner is not None and owner.is_group:
@@ -154,9 +167,14 @@ class Place:
                 _make_directory(name, within)
 
     def share(self, group: int) -> None:
-        """Make it the directory of this group, with the files that this user has made in it; root: that any has.
+        """Give a Unix group access to this directory, and to the Copycat files in it that this user owns.
 
-        Harmless when repeated, and while it is in use. Raises: ConfigurationError; OSError.
+        If this process runs as root, the files of all users are shared. It is safe to call this twice, and while the
+        directory is in use.
+
+        Raises:
+            ConfigurationError: If the directory cannot be shared with the group.
+            OSError: If the owner or mode of a file cannot be changed.
         """
         there = os.fstat(self.descriptor)
         owner = owner_in(self.descriptor)
@@ -175,7 +193,7 @@ class Place:
         _give_all(self.descriptor, wanted, OWN_NAMES.fullmatch)
 
     def close(self) -> None:
-        """Close its descriptors. Harmless when repeated."""
+        """Close the directory's file descriptors. It is safe to call this twice."""
         descriptors = (self.descriptor, self._data)
         self.descriptor = -1
         self._data = -1
@@ -186,12 +204,14 @@ class Place:
 
 
 def make_directory(path: str, group: int | None = None, *, is_above: bool = False) -> None:
-    """Make one in a directory that is there, unless it is, too. Only its owner may enter it: that of the other, if this
-    is root.
+    """Create a directory in an existing parent, unless it already exists.
+
+    Only the owner may access the new directory. If this process runs as root, the owner is the parent's owner.
 
     Args:
-        group: whose users may, too.
-        is_above: it is on their way only, and is made as `mkdir -p` would.
+        path: The directory to create.
+        group: A Unix group whose users may also access the directory.
+        is_ancestor: Whether this is only an ancestor of the group's directory. It is then created as by `mkdir -p`.
     """
     above, name = os.path.split(os.path.abspath(path))
     within = os.open(above, _DIRECTORY)
@@ -213,8 +233,11 @@ def _make_directory(name: str, within: int, mode: int = 0o700) -> None:
 
 
 def _make_for_group(name: str, within: int, owner: Owner, *, is_marked: bool = False) -> None:
-    """Make a directory that gets its name last, as a file does: another user may come at the same moment. One that is
-    marked is not empty, so it is never replaced by that user's."""
+    """Create a group-shared directory under a temporary name, and rename it once its permissions are set.
+
+    This is safe if another user creates the same directory concurrently. With `is_marked`, the directory contains the
+    group's marker file, so the other user's rename cannot replace it.
+    """
     with contextlib.suppress(FileNotFoundError):
         os.stat(name, dir_fd=within, follow_symlinks=False)
         return
@@ -233,7 +256,7 @@ def _make_for_group(name: str, within: int, owner: Owner, *, is_marked: bool = F
             os.unlink(f"{unnamed}/{GROUP_FILE.format(owner.group)}", dir_fd=within)
         with contextlib.suppress(OSError):
             os.rmdir(unnamed, dir_fd=within)
-        if error.errno not in (errno.ENOTEMPTY, errno.EEXIST):  # another process was quicker
+        if error.errno not in (errno.ENOTEMPTY, errno.EEXIST):  # another process created it first
             raise
 
 
@@ -242,7 +265,10 @@ def _unnamed() -> str:
 
 
 def _mark(directory: int, owner: Owner) -> None:
-    """Say that it is the directory of this group. That is synced: no file of the group is to outlast it."""
+    """Create the marker file which records that `directory` is shared with a group.
+
+    The directory is synced, so that a crash cannot leave group-shared files without the marker.
+    """
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
     with contextlib.suppress(FileExistsError):
         os.close(_given(os.open(GROUP_FILE.format(owner.group), flags, 0o600, dir_fd=directory), owner))
@@ -252,7 +278,7 @@ def _mark(directory: int, owner: Owner) -> None:
 
 @contextlib.contextmanager
 def ignoring_unsupported() -> Iterator[None]:
-    """Ignore a file system's answer that it cannot sync directories, as SMB and some folders shared with a VM give."""
+    """Suppress the error of a file system that cannot sync directories, such as SMB or some VM shared folders."""
     try:
         yield
     except OSError as error:
@@ -261,19 +287,22 @@ def ignoring_unsupported() -> Iterator[None]:
 
 
 def _give_all(directory: int, owner: Owner, is_own: Callable[[str], object]) -> None:
-    """Give a group what it lacks in an open directory, as far as this user may, and remove what never got a name."""
-    listed = os.open(".", _DIRECTORY, dir_fd=directory)  # threads would share the position of the other
+    """Recursively give a group access to the files in `directory`, as far as this user is permitted to.
+
+    Only names that `is_own` accepts are changed. Orphaned temporary files are removed.
+    """
+    listed = os.open(".", _DIRECTORY, dir_fd=directory)  # a new descriptor, so that threads do not share its offset
     try:
         names = os.listdir(listed)
     finally:
         os.close(listed)
     for name in names:
-        with contextlib.suppress(FileNotFoundError):  # the holder has removed it just now
+        with contextlib.suppress(FileNotFoundError):  # the serving process has just removed the file
             there = os.stat(name, dir_fd=directory, follow_symlinks=False)
             is_directory = stat.S_ISDIR(there.st_mode)
             lacks = there.st_gid != owner.group or there.st_mode & 0o060 != 0o060
             if name.startswith(UNNAMED) and time.time() > there.st_ctime + UNNAMED_SECONDS:
-                with contextlib.suppress(OSError):  # it is in no one's way
+                with contextlib.suppress(OSError):  # a leftover temporary file is harmless
                     (os.rmdir if is_directory else os.unlink)(name, dir_fd=directory)
             elif not (lacks and is_own(name) and os.geteuid() in (0, there.st_uid)):
                 continue
@@ -304,17 +333,25 @@ def _given(made: int, owner: Owner) -> int:
 
 TEXT_BYTES_MAX = 4096
 LOOKS_OF_A_NEWCOMER = 3
-"""So many times the process that had the lock before can object: it looks as often."""
+"""The number of lock-file checks that a new process must pass before it may use the directory.
+
+An existing lock holder checks at the same rate, so it has this many chances to object.
+"""
 CHECK_SECONDS = 0.5
-"""The time between two checks of the lock file, where locks may not be shared. Releases up to 0.9 check once a second,
-so all checks of a newcomer together must take longer than that."""
+"""The interval between checks of the lock file, on file systems whose locks may not exclude other processes.
+
+Releases up to 0.9 check once a second, so all the checks of a new process together must take longer than that.
+"""
 OBJECTION_CHECKS = 6
-"""For this many checks after an objection, the same foreign text counts as a process that refuses to give up."""
+"""The number of checks for which another process's lock-file text is remembered after it has been overwritten.
+
+If the same text reappears within that time, the other process has refused to release the directory.
+"""
 PROBE_WAITS = 100
 PROBE_SECONDS = 0.002
-"""So often, and so long each time, a process waits for another that only tests the lock: see `holder_of`."""
+"""The delay between attempts to acquire a lock while another process is only testing whether it is free."""
 NO_LOCKS_ON_DIRECTORIES = (errno.EBADF, errno.EISDIR, errno.ENOLCK, *NOT_SUPPORTED)
-"""What file systems say that lock only what can be written, such as NFS."""
+"""The error numbers from file systems, such as NFS, that can lock only writable files and not directories."""
 
 MOUNTS = Path("/proc/self/mountinfo")
 PASS_LOCKS_ON = frozenset(
@@ -323,8 +360,13 @@ PASS_LOCKS_ON = frozenset(
 
 
 class FileLock:
-    """The lock of the open file that `opening` gives. It ends when that is unlocked here, or closed here and in every
-    child that a library in C has forked.
+    """An exclusive `flock` lock on a file or directory.
+
+    The lock is released when this process unlocks it, or when the descriptor has been closed both in this process and
+    in every child that a C library has forked.
+
+    Args:
+        open_file: A function that opens the file and returns its descriptor.
     """
 
     def __init__(self, opening: Callable[[], int]) -> None:
@@ -332,11 +374,22 @@ class FileLock:
         self._hidden: HiddenFile | None = None
 
     def take(self) -> bool:
-        """Whether it is this one's now; False: another has it. Raises: OSError."""
+        """Try to acquire the lock without waiting, and return whether it was acquired.
+
+        Raises:
+            OSError: If locking fails for a reason other than another process holding the lock.
+        """
         return self._try(fcntl.LOCK_EX)
 
     def take_after_probes(self) -> bool:
-        """Take it, and wait a moment for processes that are only in `is_free`. Raises: OSError."""
+        """Try to acquire the lock, retrying briefly while other processes are only testing it with `is_free`.
+
+        Returns:
+            Whether the lock was acquired.
+
+        Raises:
+            OSError: If locking fails for a reason other than another process holding the lock.
+        """
         for _ in range(PROBE_WAITS):
             if self.take():
                 return True
@@ -346,7 +399,11 @@ class FileLock:
         return False
 
     def is_free(self) -> bool:
-        """Whether no other has taken it. The test holds a shared lock for an instant. Raises: OSError."""
+        """Return whether no other process holds the lock. The test briefly acquires a shared lock.
+
+        Raises:
+            OSError: If locking fails for a reason other than another process holding the lock.
+        """
         if not self._try(fcntl.LOCK_SH):
             return False
         fcntl.flock(self._descriptor, fcntl.LOCK_UN)
@@ -362,11 +419,15 @@ class FileLock:
         return True
 
     def hide(self) -> None:
-        """Keep it from those children as well, once it is taken, where the system can. It takes a thread."""
+        """Prevent children that C libraries fork from inheriting the acquired lock, where the system supports this.
+
+        The locked descriptor is moved to a dedicated thread that has its own descriptor table.
+        """
         with contextlib.suppress(OSError):
             path = f"/proc/self/fd/{self._descriptor}"
             flags = fcntl.fcntl(self._descriptor, fcntl.F_GETFL) & os.O_ACCMODE | os.O_CLOEXEC
-            twin = kept_from_children(lambda: os.open(path, flags))  # reads and writes what it says, and locks nothing
+            # This second descriptor is used to read and write the file, and holds no lock.
+            twin = kept_from_children(lambda: os.open(path, flags))
             try:
                 self._hidden = HiddenFile(self._descriptor)
             except OSError:
@@ -376,24 +437,25 @@ class FileLock:
             _close(visible)
 
     def write(self, text: str) -> None:
-        """Let the file say this and nothing else."""
+        """Replace the contents of the locked file with `text`."""
         data = text.encode()
-        os.pwrite(self._descriptor, data, 0)  # first, so that no reader finds an empty file
+        os.pwrite(self._descriptor, data, 0)  # write before truncating, so that no reader sees an empty file
         os.ftruncate(self._descriptor, len(data))
 
     def sync(self) -> None:
-        """Send what was written to the file server, so that other hosts can read it."""
+        """Flush the file's contents to the file server, so that other hosts can read them."""
         os.fsync(self._descriptor)
 
     def read(self) -> str:
-        """Read the notes in it."""
+        """Return the text of the locked file."""
         return _read(self._descriptor)
 
     def close(self) -> None:
         if self._descriptor >= 0:
             descriptor, self._descriptor = self._descriptor, -1
             with contextlib.suppress(OSError):
-                fcntl.flock(descriptor, fcntl.LOCK_UN)  # a child that was made just now may have yet to let go
+                # Unlock explicitly, because a child that was just forked may still have the descriptor open.
+                fcntl.flock(descriptor, fcntl.LOCK_UN)
             _close(descriptor)
         if self._hidden is not None:
             self._hidden.close()
@@ -409,7 +471,12 @@ def _read(descriptor: int) -> str:
 
 
 def lock_file(path: str, opening: Callable[[], int]) -> FileLock:
-    """Lock the file at `path`, which `opening` opens. Raises: DirectoryInUseError naming who has; OSError."""
+    """Open the file at `path` by calling `open_file`, and lock it.
+
+    Raises:
+        DirectoryInUseError: If another process holds the lock. The message names that process.
+        OSError: If the file cannot be opened or locked.
+    """
     lock = FileLock(opening)
     try:
         if not (lock.take_after_probes() if os.path.basename(path) == LOCK_FILE else lock.take()):
@@ -421,12 +488,17 @@ def lock_file(path: str, opening: Callable[[], int]) -> FileLock:
 
 
 class PlaceLock:
-    """Locks a directory: see above.
+    """Locks a data directory and its lock file, and detects other processes on file systems with unreliable locks.
 
     Args:
-        notes: lines for the file, after the first, which names this process.
-        inherited: more of them, each if the last who had the directory left it there.
-        on_close: called once it is free again. Raises: DirectoryInUseError naming who has it; OSError.
+        directory: The open directory.
+        notes: Lines to write to the lock file after the first line, which describes this process.
+        inherited: Lines to retain in the lock file if the previous lock holder left them there.
+        on_close: A function that is called after the lock is released.
+
+    Raises:
+        DirectoryInUseError: If another process holds the lock. The message names that process.
+        OSError: If the directory cannot be locked, or the lock file cannot be written.
     """
 
     may_move = True
@@ -439,15 +511,15 @@ class PlaceLock:
         self._path = f"{place.path}/{LOCK_FILE}"
         self._lines = [describe_process(), *notes, f"lock {os.urandom(8).hex()}"]
         self._inherited = inherited
-        self._changing = threading.Lock()  # one thread looks, and another may note something
-        self._looks = 0  # at which all was well
-        self._objected_to: str | None = None  # the latest foreign text
-        self._objected_at = 0  # the value of `_looks` then
+        self._changing = threading.Lock()  # one thread checks the file while another may update it
+        self._looks = 0  # checks that found this process's own text
+        self._objected_to: str | None = None  # the other process's text that was last overwritten
+        self._objected_at = 0  # the value of `_passed_checks` at that time
         self._doubtful_file_system = doubtful_file_system(place.path)
         self._watcher: OwnThread | None = None
         self._closed = Gate()
         self._decided = Gate()  # the lock is confirmed, lost or closed
-        self._failure: Exception | None = None  # why the watcher has given up
+        self._failure: Exception | None = None  # the error that stopped the watcher thread
         self._file: FileLock | None = None
         self._directory = FileLock(lambda: place.open(place.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
         try:
@@ -456,15 +528,16 @@ class PlaceLock:
             self._file = self._lock_file()
             self._directory.hide()
             self._start_watcher()
-        except BaseException:  # a full disk, too: without its handle the lock could not be given back
+        # Release the lock after any error, including a full disk: the caller gets no handle to release it with.
+        except BaseException:
             self.close()
             raise
 
     def _start_watcher(self) -> None:
-        """Check the lock file on a thread, if locks may not be shared.
+        """Start a thread that checks the lock file, if this file system's locks may not exclude other processes.
 
-        The thread objects to newcomers for as long as the lock is held, also while the server reads its state, waits
-        for its cluster to form, or has halted.
+        The thread overwrites the text of any new process for as long as the lock is held, even while the server loads
+        its state, waits for its cluster to form, or has halted.
         """
         if self._doubtful_file_system is None:
             self._decided.open()
@@ -478,7 +551,7 @@ class PlaceLock:
             try:
                 self.check()
             except Exception as error:
-                # After the confirmation, other errors may pass, and the server's own checks report them.
+                # Once the lock is confirmed, other errors may be transient, and the server's own checks report them.
                 if isinstance(error, DirectoryInUseError) or not self._decided.is_open:
                     self._failure = error
             if self._looks >= LOOKS_OF_A_NEWCOMER:
@@ -491,11 +564,11 @@ class PlaceLock:
         return self._decided.is_open
 
     def confirm(self) -> None:
-        """Block until any other process that uses the directory has had time to object.
+        """Block until any other process that uses the directory has had time to object by rewriting the lock file.
 
         Raises:
-            ClosedError: The lock was closed meanwhile.
-            DirectoryInUseError: Another process has objected. For other errors, see `DirectoryLock.check`.
+            ClosedError: If the lock was closed while waiting.
+            DirectoryInUseError: If another process has objected. For other errors, see `DirectoryLock.check`.
         """
         self._decided.wait()
         if self._failure is not None:
@@ -508,7 +581,7 @@ class PlaceLock:
             return self._directory.take()
         except OSError as error:
             if error.errno in NO_LOCKS_ON_DIRECTORIES:
-                return True  # the file in it has to do
+                return True  # rely on the lock file alone
             raise
 
     def _lock_file(self) -> FileLock:
@@ -535,14 +608,18 @@ class PlaceLock:
         return "".join(f"{line}\n" for line in self._lines)
 
     def note(self, line: str, *, there: bool) -> None:
-        """Let the file say this as well, or no longer. Raises: OSError."""
+        """Add `line` to the lock file if `present` is true, and otherwise remove it.
+
+        Raises:
+            OSError: If the lock file cannot be written.
+        """
         with self._changing:
             if self._file is not None and there != (line in self._lines):
                 self._lines = [each for each in self._lines if each != line] + [line] * there
                 self._write(self._file)
 
     def _said_there(self) -> str | None:
-        """Read what the lock file says to a process that opens it now; None: there is none."""
+        """Reopen the lock file by path and return its text, or None if it does not exist."""
         try:
             descriptor = self._place.open(self._path, os.O_RDONLY | os.O_CLOEXEC)
         except FileNotFoundError:
@@ -553,7 +630,13 @@ class PlaceLock:
             os.close(descriptor)
 
     def check(self) -> None:
-        """Put the lock file back if it was removed or replaced. Raises: as `DirectoryLock.check`."""
+        """Verify that this process still holds the directory, and recreate the lock file if it was removed or replaced.
+
+        Raises:
+            DirectoryGoneError: If the path no longer exists, or now refers to a different directory.
+            DirectoryInUseError: If another process has locked the directory too.
+            OSError: If the check itself fails.
+        """
         if self._failure is not None:
             raise self._failure
         if not self._place.is_in_place:
@@ -573,17 +656,17 @@ class PlaceLock:
             file.close()
 
     def _is_same_file(self, file: FileLock, said: str) -> bool:
-        """Whether the lock file, which has just said this, is still the open `file`.
+        """Return whether the lock file, from which `text` was just read, is still the open `file` and was not replaced.
 
-        The texts of the two also differ if a newcomer has written between the reads. Then the lock file has changed.
+        The two texts also differ if another process wrote between the two reads. A third read detects that case.
         """
         return said == file.read() or self._said_there() not in (said, None)
 
     def _object(self, file: FileLock, said: str) -> None:
-        """Object to another process that has locked the same file, or give up.
+        """Handle another process that has locked the same file: overwrite its text, or raise DirectoryInUseError.
 
-        This process gives up if it is a newcomer, or if the other process has written the same text again. Each lock
-        has a text of its own, so a series of newcomers never displaces the process that came first.
+        This process yields if it acquired the lock only recently, or if the other process has written the same text
+        again. Each lock has a unique text, so a series of new processes never displaces the process that came first.
         """
         remembered = OBJECTION_CHECKS if self._doubtful_file_system is not None else 0
         is_repeated = said == self._objected_to and self._looks - self._objected_at <= remembered
@@ -598,10 +681,10 @@ class PlaceLock:
         self._write(file)
 
     def close(self) -> None:
-        """Give it back. Harmless when repeated."""
+        """Release the lock. It is safe to call this twice."""
         self._closed.open()
         if self._watcher is not None:
-            self._watcher.join()  # it must not use a descriptor that is closed
+            self._watcher.join()  # the thread must not use a closed descriptor
         if self._file is not None:
             self._file.close()
         self._directory.close()
@@ -609,7 +692,7 @@ class PlaceLock:
 
 
 def gone(directory: str) -> DirectoryGoneError:
-    """The error for programs that had it open."""
+    """Return the error for a data directory that was deleted, moved or replaced while this process had it open."""
     return DirectoryGoneError(
         f"{directory}, or the data in it, was deleted, moved or exchanged while this process had it open, and no "
         "other process would see what it writes there: put it back, or close this and open what is there now"
@@ -617,7 +700,7 @@ def gone(directory: str) -> DirectoryGoneError:
 
 
 def _in_use(directory: str, text: str) -> DirectoryInUseError:
-    """text: what the lock file says."""
+    """Return the error for a directory that another process has locked. `text` is the contents of the lock file."""
     return DirectoryInUseError(
         f"{directory or '.'} is in use by {_first_line(text)}; stop it or choose another directory. Several processes "
         "of one host can use it together: copycat.open(directory, shared=True) in each"
@@ -629,11 +712,14 @@ def _first_line(text: str) -> str:
 
 
 def holder_of(lock_file: str) -> str | None:
-    """Return which process has the directory of this lock file open, as it says there itself; None: none that can be
-    seen from here.
+    """Return the description of the process that holds a lock file, or None if no holder is visible from this host.
 
-    The lock is looked up and not tried: a server of an earlier release that starts meanwhile must not find it taken.
-    It is tested only where the system lists no locks. Raises: OSError if the file is there and cannot be read.
+    The description is the file's first line. The lock is looked up in `/proc/locks` rather than tested, because a
+    server of an earlier release that starts at the same moment must not find it taken. It is tested only if the system
+    lists no locks.
+
+    Raises:
+        OSError: If the file exists but cannot be read.
     """
     try:
         text = Path(lock_file).read_text(encoding="utf-8", errors="replace").partition("\n")[0]
@@ -644,7 +730,7 @@ def holder_of(lock_file: str) -> str | None:
         locks = Path("/proc/locks").read_text(encoding="ascii", errors="replace").splitlines()
     except OSError:
         locks = []
-    if locks:  # sandboxes have a list that is always empty
+    if locks:  # in sandboxes, the list is always empty
         is_held = any(field.endswith(f":{inode}") for line in locks for field in line.split() if "FLOCK" in line)
     else:
         is_held = _is_locked(lock_file)
@@ -667,14 +753,14 @@ def _is_locked(path: str) -> bool:
 
 
 def describe_process() -> str:
-    """This process for a person: pid, name and start time."""
+    """Return a human-readable description of this process: its pid, program name and start time."""
     name = os.path.basename(sys.argv[0]) if sys.argv and sys.argv[0] else os.path.basename(sys.executable)
     printable = " ".join(name.split()).encode("utf-8", "backslashreplace").decode()  # a file's name may be any bytes
     return f"pid {os.getpid()} ({printable}), started {_process_start()}"
 
 
 def _process_start() -> str:
-    """Return when this process started; where the system does not tell, now."""
+    """Return this process's start time as text, or the current time if the system does not report it."""
     started = time.time()
     with contextlib.suppress(OSError, ValueError, IndexError):
         # Field 22 of stat, counted after the name, which may itself hold spaces and parentheses.
@@ -686,12 +772,11 @@ def _process_start() -> str:
 
 
 def doubtful_file_system(path: str) -> str | None:
-    """The name of the file system there, if it may keep locks to itself; None: it does not, or the system does not
-    tell.
+    """Return the type of the file system at `path` if its locks may not exclude other processes, and otherwise None.
 
-    On a disk of this host, all programs meet at one kernel, which knows every lock. A network file system may keep
-    locks to itself, if it was mounted so, and many that run as programs do, such as bindfs: then two processes lock one
-    directory.
+    On a local disk, one kernel manages every lock. A network file system may keep locks local to each host, depending
+    on its mount options. Many user-space file systems, such as bindfs, also do not forward locks. Two processes can
+    then lock the same directory. The result is also None if the type cannot be determined.
 
     Source: proc(5), "mountinfo"; flock(2); nfs(5), "local_lock"; mount.cifs(8), "nobrl".
     """
@@ -704,7 +789,7 @@ def doubtful_file_system(path: str) -> str | None:
     length = -1
     for mount in mounts:
         before, _, after = mount.partition(" - ")
-        point = re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), before.split()[4])  # it may have spaces
+        point = re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), before.split()[4])  # unescape spaces
         if len(point) >= length and (point == "/" or where == point or where.startswith(f"{point}/")):
-            found, length = after.split()[0], len(point)  # of several at one point the last counts
+            found, length = after.split()[0], len(point)  # the last mount at a mount point wins
     return None if found in PASS_LOCKS_ON else found

@@ -1,7 +1,7 @@
-"""Storage in memory, for tests and single embedded members. It ends with the process.
+"""In-memory storage, for tests and single embedded members. The data is lost when the process exits.
 
-`MemoryLog` has the interface of flushing, so that driver and core see one kind of log, but its flush has nothing to do.
-`MemoryDisk` holds the snapshots, which the usual code writes to it.
+`MemoryLog` has the same flush interface as the disk log, so that the driver and the core can treat both alike, but its
+flushes do nothing. `MemoryDisk` holds the snapshots, which are written by the same code as on a real disk.
 
 Source: protocol §2.1.
 """
@@ -16,23 +16,26 @@ from copycat.io.storage.disk import DirectoryLock, File, LockHandle
 
 
 class MemoryLog(BaseLog):
-    """The log of `StorageLevel.MEMORY`. Its flushes return at once; run them inline."""
+    """The in-memory Raft log for `StorageLevel.MEMORY`. Its flushes return immediately, so they can run inline."""
 
     def __init__(self, cluster_id: bytes = b"", base: LogBase = ORIGIN) -> None:
         super().__init__(cache_bytes=None, base=base)
         self.cluster_id = cluster_id
 
     def take_prewrite(self) -> None:
-        """Nothing is ever written ahead."""
+        """Return None: an in-memory log has no files to preallocate."""
 
     def take_discard(self) -> None:
-        """Take a discard, which is done at once."""
+        """Return None: an in-memory log has no files to delete."""
 
     def clear_fault(self) -> None:
-        """Memory has no faults to clear."""
+        """Do nothing: an in-memory log never becomes faulty."""
 
     def _drop(self, index: int) -> LogBase:
-        """Blocks are stored apart; the last one stays, as the last segment does on disk."""
+        """Return the log's new base after discarding the blocks before `index`.
+
+        The last block is always retained, as the last segment is on disk.
+        """
         base = self.base
         for record in self._records_from(self.first_index):
             header = header_of(record)
@@ -43,7 +46,7 @@ class MemoryLog(BaseLog):
 
 
 class MemoryDisk:
-    """Implements the disk interface. Everything is durable as long as the process lives. Files have one writer each."""
+    """A `Disk` that stores files in memory, for the lifetime of the process. Each file must have only one writer."""
 
     def __init__(self) -> None:
         self._files: dict[str, bytearray] = {}
@@ -54,7 +57,7 @@ class MemoryDisk:
         return MemoryFile(self._of(path))
 
     def make_directory(self, path: str) -> None:
-        """Directories are there when they are named."""
+        """Do nothing: in-memory directories exist implicitly."""
 
     def list(self, path: str) -> "list[str]":
         return sorted(os.path.basename(name) for name in self._files if os.path.dirname(name) == path)
@@ -71,22 +74,22 @@ class MemoryDisk:
         del self._files[path]
 
     def sync_directory(self, path: str) -> None:
-        """There is nothing more durable than this."""
+        """Do nothing: in-memory directories need no sync."""
 
     def free_space(self, path: str) -> int:
-        """Return that there is room: the system does not say how much memory there is."""
+        """Return `sys.maxsize`, because the amount of free memory is unknown."""
         return sys.maxsize
 
     def total_space(self, path: str) -> int:
-        """Return that there is room: the system does not say how much memory there is."""
+        """Return `sys.maxsize`, because the total amount of memory is unknown."""
         return sys.maxsize
 
     def lock(self, path: str) -> LockHandle:
-        """Lock nothing: no other process sees this memory."""
+        """Return a no-op lock, because no other process can access this memory."""
         return MemoryFile(bytearray())
 
     def lock_directory(self, path: str, notes: Sequence[str] = (), inherited: Sequence[str] = ()) -> DirectoryLock:
-        """Lock nothing: no other process sees this memory."""
+        """Return a no-op lock, because no other process can access this memory."""
         return MemoryFile(bytearray())
 
     def _of(self, path: str) -> bytearray:
@@ -96,7 +99,7 @@ class MemoryDisk:
 
 
 class MemoryFile:
-    """An open file of a MemoryDisk."""
+    """An open file on a `MemoryDisk`. It also serves as that disk's no-op lock."""
 
     may_move = False
 
@@ -112,16 +115,16 @@ class MemoryFile:
         return bytes(self._content[offset : offset + size])
 
     def sync(self) -> None:
-        """There is nothing more durable than this."""
+        """Do nothing: an in-memory file needs no sync."""
 
     def size(self) -> int:
         return len(self._content)
 
     def note(self, line: str, *, there: bool) -> None:
-        """Note nothing: no other process could read it."""
+        """Do nothing: in-memory storage has no lock file for other processes to read."""
 
     def check(self) -> None:
-        """Check nothing: it is where it was."""
+        """Do nothing: an in-memory directory cannot be moved or replaced."""
 
     def close(self) -> None:
-        """Nothing is held open."""
+        """Do nothing: an in-memory file has no descriptor to close."""

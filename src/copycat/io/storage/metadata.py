@@ -1,11 +1,11 @@
-"""Term, vote and identity: the few bytes that a member must never forget.
+"""Durable storage for a member's term, vote and identity.
 
-Two files hold the same record, with a checksum. A save writes and syncs one, then the other, so a crash can tear one at
-most. It always writes the bad or older copy *first*, because otherwise there could be a moment without any good copy.
-Each file is created by renaming, so a bad file is never an unfinished first save.
+Two files hold the same checksummed record. A save writes and syncs one file and then the other, so a crash can tear at
+most one of them. The corrupt or older copy is always written *first*, so that a valid copy exists at all times. Each
+file is created by renaming, so a corrupt file is never just an unfinished first save.
 
-Overwriting needs no space on most file systems, so votes can be written to a full disk. Where it does, or where no file
-can be opened, the same save is repeated later.
+Overwriting needs no additional space on most file systems, so votes can be saved on a full disk. If a save does fail
+for lack of space, or because no file can be opened, it is retried later.
 
 Source: protocol §1.4, §10.5; reliability §4 "Metadata".
 """
@@ -24,21 +24,24 @@ from copycat.io.storage.locks import DATA_FILE
 
 MAGIC = b"COPYCATM"
 FORMAT_VERSION = 1
-FORMAT_WITH_LEVELS = 2  # while any is in force, so that a release without levels does not start
+# Written while any feature level is active, so that a release without feature levels refuses to start.
+FORMAT_WITH_LEVELS = 2
 FILE_NAMES = (DATA_FILE, "metadata-b")
-PAYLOAD_BYTES_MAX = 1 << 20  # hundreds of members; only keeps a rotten length from asking for gigabytes
+# Enough for hundreds of members. The limit only stops a corrupt length from allocating gigabytes.
+PAYLOAD_BYTES_MAX = 1 << 20
 
 _HEADER = struct.Struct("<8sII")  # magic, version, payload length; then payload, then crc32 over both
 _CHECKSUM = struct.Struct("<I")
 
 
 class Levels(msgspec.Struct, frozen=True, omit_defaults=True):
-    """By name, but for those at 1: the levels `in_force`, and `tried`, to which a member that is alone could go at its
-    latest start.
+    """The feature levels that a member stores in its metadata, by feature name. Features at level 1 are omitted.
 
     Attributes:
-        tried_since_ms: when, by the wall clock, the first start in a row was that could, 0 when all could; None, which
-            an earlier release leaves of it, when that is not known.
+        in_force: The active levels.
+        tried: The levels that the member supported at its latest start, if it is the cluster's only member.
+        tried_since_ms: The wall-clock time since which every start has supported the levels in `tried`. It is 0 if all
+            starts have, and None if the time is unknown, for example after an earlier release has dropped this field.
     """
 
     in_force: dict[str, int] = {}
@@ -47,20 +50,27 @@ class Levels(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Metadata(msgspec.Struct, frozen=True):
-    """The facts that a member persists apart from its log.
+    """The state that a member persists outside its log: its term, its vote, and its identity.
 
-    `vote` is "" for none in `term`; `cluster_id` is b"" until the cluster is formed, and then `incarnations` names
-    every member's; `members` are text forms, `passive` those without a vote; `sequence` counts saves and is set by the
-    store. `begins_with` is the digest of the state that a restored member began with, b"" for one that began with
-    nothing. `diverged_at` is the index at which its state was found not to be that of the others, 0 for none. `lives`:
-    the number and the mark of the latest start of each member that is known here, this one's own among them.
-    `outdated`: this is an older copy, which has no vote until it is refilled. `awaits_vote`: it has joined, and has not
-    been given the vote yet that it is to have. `levels` is unset, and not written, where there
-    is nothing to say of them. `lease_ms`: for so long it may have promised not to vote when it stops; unset for the
-    usual setting. `acknowledged`: of each other member a term, the index up to which it had everything on disk then, by
-    its own word, and whether it voted for this one; as of a while ago, and unset where there is nothing to say.
-    `earlier_starts`: starts before those in `lives`, by member; unset if there are none. Releases up to 0.9 drop this
-    field when they save.
+    Attributes:
+        vote: The member voted for in `term`, or "" if there was no vote.
+        cluster_id: The cluster's id, or b"" until the cluster is formed.
+        members: The members, in text form.
+        incarnations: The incarnation of every member, once the cluster is formed.
+        sequence: The number of saves so far, which is set by the store.
+        begins_with: The digest of the state that the member was restored from, or b"" if it started empty.
+        passive: The learners (non-voting members).
+        diverged_at: The index at which the member's state was found to differ from the other members' state, or 0.
+        lives: The start counter and the mark of each member's latest known start, including this member's.
+        outdated: Whether the data directory was rolled back. The member then does not vote until it has caught up.
+        awaits_vote: Whether the member has joined as a learner and is waiting to be promoted to a voter.
+        levels: The feature levels. Unset, and not written, if there are none to record.
+        lease_ms: The longest vote lockout (leader lease) that may still apply when the member stops. Unset for the
+            default setting.
+        acknowledged: For each other member: a term, the index that the member reported as durable in that term, and
+            whether it voted for this member. The values may be out of date. Unset if there are none.
+        earlier_starts: For each member, its starts before the start in `lives`. Unset if there are none. Releases up to
+            0.9 drop this field when they save.
     """
 
     term: int
@@ -84,29 +94,32 @@ class Metadata(msgspec.Struct, frozen=True):
 
 
 class MetadataKeeper(Protocol):
-    """The keeper of metadata: on disk, or for `StorageLevel.MEMORY` nowhere."""
+    """The interface for loading and saving a member's metadata, on disk or in memory."""
 
     def load(self) -> Metadata | None: ...
     def save(self, metadata: Metadata) -> Metadata: ...
 
 
 class MetadataStore:
-    """The two metadata files of one data directory, which exists. Not safe on two threads at once."""
+    """Stores metadata in two redundant files in an existing data directory. It is not thread-safe."""
 
     def __init__(self, disk: Disk, directory: str) -> None:
         self._disk = disk
         self._directory = directory
         self._paths = [f"{directory}/{name}" for name in FILE_NAMES]
-        self._sequences = [0, 0]  # 0: missing or bad, so written first
+        self._sequences = [0, 0]  # 0 marks a missing or corrupt copy, which is written first
         self._loaded = False
         self._failed = False
 
     def load(self) -> Metadata | None:
-        """The newest sound copy, written to both files again; None if nothing was ever saved.
+        """Return the newest valid copy of the metadata, or None if none was ever saved.
 
-        Written again, because after a failed sync a restarted process reads from the cache what no later sync
-        will bring to the disk; a vote must not rest on that.
-        Raises: CorruptionError if files exist and none is sound; ForeignDirectoryError on an unknown version.
+        The copy is also rewritten to both files. After a failed sync, a restarted process can read data from the page
+        cache that no later sync would write to disk, and a vote must not depend on such data.
+
+        Raises:
+            CorruptionError: If metadata files exist but none is valid.
+            ForeignDirectoryError: If a file has an unknown format version.
         """
         found = read_copies(self._disk, self._directory)
         copies = [found.get(path) for path in self._paths]
@@ -126,10 +139,11 @@ class MetadataStore:
         return newest
 
     def save(self, metadata: Metadata) -> Metadata:
-        """Make `metadata` durable and return it with its sequence number; call `load` first.
+        """Write `metadata` durably, and return it with its new sequence number. Call `load` first.
 
-        Raises: OSError. If that is trouble that passes, it may be called again. Otherwise the store refuses everything
-        from then on: a failed sync is never retried.
+        Raises:
+            OSError: If a write fails. After a transient error, the save may be retried. After any other error, the
+                store refuses all further saves, because a failed sync must never be retried.
         """
         check(self._loaded, "metadata is loaded before it is saved")
         check(len(metadata.incarnation) == 16, "an incarnation has 16 bytes", metadata.incarnation)
@@ -145,7 +159,7 @@ class MetadataStore:
             try:
                 self._write(self._paths[position], record)
             except BaseException as error:
-                self._sequences[position] = 0  # so the next save begins with this one
+                self._sequences[position] = 0  # so that the next save writes this copy first
                 self._failed = not passes(error)
                 raise
             self._sequences[position] = metadata.sequence
@@ -165,7 +179,12 @@ class MetadataStore:
 
 
 def read_copies(disk: Disk, directory: str) -> dict[str, Metadata | None]:
-    """The copies that are there, by path; None for one that is bad. Raises: ForeignDirectoryError, OSError."""
+    """Read the existing metadata files, and return their contents by path, with None for a corrupt file.
+
+    Raises:
+        ForeignDirectoryError: If a file has an unknown format version.
+        OSError: If a file cannot be read.
+    """
     copies: dict[str, Metadata | None] = {}
     for name in FILE_NAMES:
         path = f"{directory}/{name}"
@@ -178,7 +197,7 @@ def read_copies(disk: Disk, directory: str) -> dict[str, Metadata | None]:
 
 
 class MemoryMetadataStore:
-    """Metadata that dies with the process, for `StorageLevel.MEMORY`."""
+    """Stores metadata in memory only, for `StorageLevel.MEMORY`."""
 
     def __init__(self) -> None:
         self._metadata: Metadata | None = None
@@ -193,7 +212,7 @@ class MemoryMetadataStore:
 
 
 def _encode(metadata: Metadata) -> bytes:
-    # By name, because of more than 15 fields msgspec begins the map in a longer way, also if some are unset.
+    # Encode a dict, because msgspec gives a Struct with over 15 fields a longer map header even if some are unset.
     fields = {name: getattr(metadata, name) for name in metadata.__struct_fields__}
     payload = msgspec.msgpack.encode({name: value for name, value in fields.items() if value is not msgspec.UNSET})
     check(len(payload) <= PAYLOAD_BYTES_MAX, "metadata is small", len(payload))
@@ -203,7 +222,11 @@ def _encode(metadata: Metadata) -> bytes:
 
 
 def _decode(data: bytes, path: str) -> Metadata | None:
-    """The record in `data`, or None if it is bad. Raises: ForeignDirectoryError."""
+    """Decode the contents of a metadata file, or return None if they are corrupt.
+
+    Raises:
+        ForeignDirectoryError: If the format version is unknown.
+    """
     if len(data) < _HEADER.size:
         return None
     magic, version, payload_bytes = _HEADER.unpack_from(data)

@@ -1,16 +1,17 @@
-"""Blocks and the records that carry them on disk and on the wire.
+"""Log blocks, and the record format in which they are stored on disk and sent to peers.
 
-A *block* is the commands of one turn: one term, one log time, one checksum, `count` consecutive indices. A *record*
-is its frame. Two checksums tell two stories: a sound header over a bad body still names the block that was lost.
+A *block* is the batch of commands from one event-loop iteration. It has one term, one log time, one checksum, and
+`count` consecutive indices. A *record* is an encoded block. The header and the body have separate checksums, so a valid
+header still identifies the lost block if the body is corrupt.
 
     header  magic u16 | version u8 | kind u8 | body length u32 | first index u64 | count u32 | term u64 | time u64
             | wall time u64 | synced index u64 | chain before u32 | header crc32 u32      (little endian, 60 bytes)
     body
     chain after u32, then zeros up to a multiple of 8
 
-`chain` is zlib.crc32 continued over all bodies of the log, so equal chains at an index mean equal logs below it.
-`synced_index` is the highest index its writer knew durable; it belongs to the writer's disk and means nothing
-to a peer.
+`chain` is a running zlib.crc32 over all bodies in the log, so two logs with the same chain at an index are equal up to
+that index. `synced_index` is the highest index that the writer knew to be durable. It describes the writer's disk, and
+has no meaning for a peer.
 
 Source: protocol §1.1, §1.2, §10.3.
 """
@@ -26,7 +27,8 @@ MAGIC = 0xC7CA
 MAGIC_BYTES = MAGIC.to_bytes(2, "little")
 FORMAT_VERSION = 1
 ALIGNMENT_BYTES = 8
-BODY_BYTES_MAX = 64 << 20  # far above any block; only keeps a rotten length from asking for gigabytes
+# Far larger than any real block. The limit only stops a corrupt length from allocating gigabytes.
+BODY_BYTES_MAX = 64 << 20
 
 _HEADER = struct.Struct("<HBBIQIQQQQII")
 _CHAIN = struct.Struct("<I")
@@ -39,18 +41,20 @@ Buffer = bytes | memoryview
 
 
 class RecordError(CorruptionError):
-    """The bytes at this place are not a whole, sound record."""
+    """A log record is incomplete or corrupt."""
 
 
 class RecordVersionError(ForeignDirectoryError):
-    """A sound record of a format version this release does not know."""
+    """A log record is valid, but has a format version that this release does not support."""
 
 
 class Block(msgspec.Struct, gc=False):
-    """The commands of one turn, stored, replicated and truncated whole.
+    """A batch of consecutive log entries, which is stored, replicated and truncated as a unit.
 
-    `time` is log time in milliseconds; `wall_ms` what the leader's wall clock showed, in milliseconds since 1970, for
-    people to read; `chain` is zlib.crc32(body, chain_before).
+    Attributes:
+        time: The log time, in milliseconds.
+        wall_ms: The leader's wall-clock time in milliseconds since 1970, for display only.
+        chain: The log's running checksum after this block, `zlib.crc32(body, chain_before)`.
     """
 
     first_index: int
@@ -69,12 +73,12 @@ class Block(msgspec.Struct, gc=False):
 
     @property
     def size(self) -> int:
-        """The bytes of the body."""
+        """The size of the body in bytes."""
         return len(self.body)
 
 
 class Header(msgspec.Struct, gc=False):
-    """A decoded record header. `chain` is the chain after the body: 0 until the body has been verified."""
+    """A decoded record header. `chain`, the running checksum after the body, is 0 until the body has been verified."""
 
     kind: int
     body_bytes: int
@@ -92,7 +96,7 @@ class Header(msgspec.Struct, gc=False):
         return self.first_index + self.count - 1
 
     def follows(self, last_index: int, term: int, chain: int) -> bool:
-        """Whether this block can stand after one that ends there."""
+        """Return whether this block can directly follow a block with the given last index, term and checksum."""
         return self.first_index == last_index + 1 and self.chain_before == chain and self.term >= term
 
     @property
@@ -102,18 +106,18 @@ class Header(msgspec.Struct, gc=False):
 
 
 def record_bytes(body_bytes: int) -> int:
-    """The size of a record around a body of `body_bytes`."""
+    """Return the size of a record, including its header and padding, whose body is `body_bytes` long."""
     return -(-(HEADER_BYTES + body_bytes + _CHAIN.size) // ALIGNMENT_BYTES) * ALIGNMENT_BYTES
 
 
 def read_chain(buffer: Buffer, offset: int) -> int:
-    """The chain after a body, as it stands at `offset`."""
+    """Read the running checksum that follows a record's body, at `offset` in `buffer`."""
     chain: int = _CHAIN.unpack_from(buffer, offset)[0]
     return chain
 
 
 def encode_record(block: Block, synced_index: int) -> bytes:
-    """Frame `block`. `synced_index` is the highest index durable now; it lies below the block."""
+    """Encode `block` as a record. `synced_index` is the highest durable index, which must precede the block."""
     body = block.body
     if block.count < 1 or block.first_index < 1:
         raise broken("a block holds at least one index", block.first_index)
@@ -140,9 +144,11 @@ def encode_record(block: Block, synced_index: int) -> bytes:
 
 
 def decode_header(buffer: Buffer, offset: int, limit_bytes: int) -> Header:
-    """Decode and verify the header at `offset`; the body is not looked at.
+    """Decode and verify the record header at `offset`, without reading the body.
 
-    `limit_bytes` bounds the body length. Raises: RecordError, or RecordVersionError for a sound later version.
+    Raises:
+        RecordError: If the header is incomplete or corrupt, or the body is longer than `limit_bytes`.
+        RecordVersionError: If the header is valid but has a newer format version.
     """
     if len(buffer) - offset < HEADER_BYTES:
         raise RecordError(f"record at byte {offset}: the header is cut short")
@@ -163,7 +169,12 @@ def decode_header(buffer: Buffer, offset: int, limit_bytes: int) -> Header:
 
 
 def verify_record(buffer: Buffer, offset: int, limit_bytes: int) -> Header:
-    """Verify the whole record at `offset` without copying its body. Raises: as `decode_header`."""
+    """Verify the whole record at `offset` without copying its body, and return its header.
+
+    Raises:
+        RecordError: If the record is incomplete or corrupt, or the body is longer than `limit_bytes`.
+        RecordVersionError: If the header is valid but has a newer format version.
+    """
     header = decode_header(buffer, offset, limit_bytes)
     start = offset + HEADER_BYTES
     with memoryview(buffer) as view, view[start : start + header.body_bytes] as body:
@@ -172,7 +183,12 @@ def verify_record(buffer: Buffer, offset: int, limit_bytes: int) -> Header:
 
 
 def decode_record(buffer: Buffer, offset: int, limit_bytes: int) -> Block:
-    """Decode and verify the record at `offset`. Raises: as `decode_header`."""
+    """Verify the record at `offset`, and decode it into a block.
+
+    Raises:
+        RecordError: If the record is incomplete or corrupt, or the body is longer than `limit_bytes`.
+        RecordVersionError: If the header is valid but has a newer format version.
+    """
     header = decode_header(buffer, offset, limit_bytes)
     start = offset + HEADER_BYTES
     body = bytes(buffer[start : start + header.body_bytes])
@@ -181,7 +197,7 @@ def decode_record(buffer: Buffer, offset: int, limit_bytes: int) -> Block:
 
 
 def block_with(header: Header, body: bytes) -> Block:
-    """The block of a header whose chain is known."""
+    """Create a block from a body and its record header, whose `chain` checksum must already be set."""
     return Block(
         header.first_index,
         header.count,
@@ -196,7 +212,7 @@ def block_with(header: Header, body: bytes) -> Block:
 
 
 def _verify_body(buffer: Buffer, offset: int, header: Header, body: Buffer) -> None:
-    """Make sure that this is the body which the record at `offset` was written with, and note its chain."""
+    """Verify the checksum and padding of the record at `offset`, and store the checksum in `header.chain`."""
     end = offset + record_bytes(header.body_bytes)
     if len(buffer) < end:
         raise RecordError(f"record at byte {offset}: the body is cut short")
@@ -209,9 +225,11 @@ def _verify_body(buffer: Buffer, offset: int, header: Header, body: Buffer) -> N
 
 
 def decode_records(buffer: Buffer, max_body: int) -> list[Block]:
-    """Decode a contiguous run of records received from a peer; `max_body` bounds each body in bytes.
+    """Decode consecutive records received from a peer. `max_body` is the maximum size of each body in bytes.
 
-    Raises: ProtocolError if any byte is left over, or indices, terms or chains do not follow one another.
+    Raises:
+        ProtocolError: If a record is invalid, bytes are left over, or a block's index, term or checksum does not
+            continue the previous block.
     """
     blocks: list[Block] = []
     offset = 0

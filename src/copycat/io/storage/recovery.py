@@ -1,21 +1,24 @@
-"""Reads a log back, and decides what is there, what a crash has torn, and what is lost.
+"""Reads a log at startup, and determines which records are valid, which a crash has torn, and which are lost.
 
-Segments are ordered by generation and first index. Each hides everything older from its first index on, so a row of
-segments remains. Each segment was synced before the next was created, so only the last one can be torn. A bad record
-there is torn if no header proves that it was durable. W, the highest `synced_index` found, also beyond the hole, is the
-proof. Torn bytes are saved in another file, and the log continues in a new generation without them. A record that was
-durable is lost. The log then ends before it, reports that, and takes no writes until it is refilled.
+Segments are ordered by generation and first index. Each segment supersedes all older segments from its first index on,
+which leaves one sequence of active segments. Each segment was synced before the next was created, so only the last
+segment can have a torn write. An invalid record there counts as torn unless a header proves that it was durable. The
+proof is W, the highest `synced_index` in any header, including headers after the invalid record. Torn bytes are saved
+to another file, and the log continues without them in a new generation. If the invalid record was durable, it is lost,
+and the log is *faulty*: it ends before that record, reports the loss, and writes nothing until the leader resends the
+entries.
 
-A fault outlives restarts: segments created during the repair carry it until `Log.clear_fault`.
+A fault survives restarts: segments that are created during the repair record it until `Log.clear_fault` is called.
 
-A snapshot replaces the log up to the snapshot's end. So a log may begin after index 1, and damage below that end costs
-nothing if a sound segment begins before it. If none does, or the log ends before the snapshot, or holds another history
-there (another term at that index), nothing of the log is of use, and it continues from the snapshot alone. This is no
-fault if a crash alone explains it: the snapshot came from a leader, or covers what this disk had not synced. With
-damage it is a fault, because it is not known what else was lost above.
+A snapshot replaces the log up to the snapshot's last index. A log may therefore start after index 1, and corruption
+below that index is harmless if a later valid segment starts in time to continue the snapshot. The whole log is
+discarded, and continues from the snapshot alone, in three cases: there is no such segment, the log ends before the
+snapshot, or the log has another term at the snapshot's last index. This is not a fault if a crash alone explains it,
+because the snapshot came from a leader or covers entries that this disk had not synced. If there is corruption, it is a
+fault, because later entries may have been lost too.
 
-Two gaps remain: damage in the very last batch looks like a torn write, and a missing last file is not noticed. The
-other members notice both.
+Two cases cannot be detected here: corruption in the very last batch looks like a torn write, and a missing last file
+goes unnoticed. The other members detect both.
 
 Source: protocol §1.2, §1.3, §1.7; reliability §4 "Recovery table".
 """
@@ -50,7 +53,7 @@ _ZEROS = bytes(64 << 10)
 
 
 class Found(Struct, kw_only=True):
-    """One segment file. `header` is None if it is damaged; then only the file's name speaks for it."""
+    """A segment file found during recovery. If its header is corrupt, `header` is None and only the name is known."""
 
     path: str
     generation: int
@@ -59,15 +62,15 @@ class Found(Struct, kw_only=True):
 
 
 class Inventory(Struct, kw_only=True):
-    """The segments of a log: those in force, in order of index, and those hidden by newer ones."""
+    """The segment files of a log: the active segments in index order, and the paths of the superseded segments."""
 
     view: list[Found]
     hidden: list[str]
-    generation: int  # the highest seen, 0 for none
+    generation: int  # the highest generation found, or 0 if there are no segments
 
 
 class Position(Struct, kw_only=True):
-    """The position that reading has come to."""
+    """The index, term and running checksum of the last valid record that recovery has read."""
 
     last_index: int = 0
     term: int = 0
@@ -75,7 +78,14 @@ class Position(Struct, kw_only=True):
 
 
 class Tail(Struct, kw_only=True):
-    """The end of the last segment. `records` lie between `synced_index` and the cut; `torn` begins at the cut."""
+    """The end of the last segment, as found during recovery.
+
+    Attributes:
+        synced_index: The highest index that any header marks as durable.
+        records: The valid records after `synced_index`, which are not known to be durable.
+        torn: The bytes after the last valid record.
+        faulty_from: The first index that was once durable and has been lost, or None.
+    """
 
     synced_index: int
     records: list[tuple[Header, bytes]]
@@ -84,23 +94,30 @@ class Tail(Struct, kw_only=True):
 
 
 class Reading(Struct, kw_only=True):
-    """The result of reading a log. `stands`: what was accepted goes on from the snapshot; otherwise it is void."""
+    """The result of scanning a log during recovery.
+
+    Attributes:
+        continues_snapshot: Whether the accepted records continue the snapshot. If not, they must be discarded.
+    """
 
     tail: Tail
     stands: bool
     faulty_from: int | None
     why: str = "blocks that were durable are damaged or missing"
-    hidden: list[str]  # of no use any more
-    aside: list[str]  # damaged, or after the damage
+    hidden: list[str]  # files that can be deleted
+    aside: list[str]  # files that are corrupt, or follow a corrupt file
 
 
 Accept = Callable[[Header, int, bytes], None]  # header, position in its segment, record
 
 
 def take_inventory(disk: Disk, directory: str, name: str, cluster_id: bytes) -> Inventory:
-    """Find the segments in force. Syncs every file first: what the cache shows may not be on the disk.
+    """List a log's segment files, and determine which are active and which are superseded.
 
-    Raises: ForeignDirectoryError for another cluster's log or an unknown format version.
+    Every file is synced first, because data in the page cache may not be on disk yet.
+
+    Raises:
+        ForeignDirectoryError: If the log belongs to another cluster or has an unknown format version.
     """
     disk.sync_directory(directory)
     segments: list[Found] = []
@@ -112,7 +129,7 @@ def take_inventory(disk: Disk, directory: str, name: str, cluster_id: bytes) -> 
         elif file_name.endswith(TEMPORARY_SUFFIX) and parse_segment_file_name(
             name, file_name.removesuffix(TEMPORARY_SUFFIX)
         ):
-            disk.remove(path)  # born halfway, so nothing in it was ever acknowledged
+            disk.remove(path)  # never fully created, so nothing in it was acknowledged
     segments.sort(key=lambda segment: (segment.generation, segment.first_index))
     view: list[Found] = []
     hidden: list[str] = []
@@ -155,10 +172,18 @@ def read_log(
     begin: Callable[[Found], None],
     accept: Accept,
 ) -> Reading:
-    """Read the segments in force and judge what they and the snapshot that ends at `snapshot` make together.
+    """Scan the active segments, and determine how much of the log is usable together with the snapshot.
 
-    Calls `begin` for each segment, `accept` for its sound records that are proven durable, and `restart` when all of
-    before is void and the log begins at another base. Raises: CorruptionError if both contradict each other.
+    Args:
+        disk: The disk to read from.
+        inventory: The log's segment files.
+        snapshot: The position at which the newest valid snapshot ends.
+        restart: Called when all records accepted so far must be discarded, with the log's new base.
+        on_segment: Called at the start of each segment.
+        accept: Called for each valid record that is known to be durable.
+
+    Raises:
+        CorruptionError: If the log and the snapshot contradict each other.
     """
     view = inventory.view
     hidden = inventory.hidden
@@ -200,15 +225,15 @@ def read_log(
 
 
 class _Reader:
-    """Reads a row of segments to its end or to the first damage, and sees what it holds where a snapshot ends."""
+    """Scans consecutive segments up to the first corruption, and finds the block at which the snapshot ends."""
 
     def __init__(
         self, disk: Disk, segments: list[Found], snapshot: LogBase, begin: Callable[[Found], None], accept: Accept
     ) -> None:
         header = segments[0].header
-        # Of a segment with a damaged header nothing is read, so its base is never stood on.
+        # No records are read from a segment with a corrupt header, so its base is never used.
         self.base = header.base if header is not None and header.first_index > 1 else ORIGIN
-        self.read_count = 0  # segments, the damaged one included
+        self.read_count = 0  # includes a corrupt segment
         self._disk = disk
         self._segments = segments
         self._snapshot = snapshot
@@ -233,7 +258,11 @@ class _Reader:
         return tail
 
     def goes_on_from_snapshot(self) -> bool:
-        """Whether the history read has the snapshot's last block. Raises: CorruptionError if both contradict."""
+        """Return whether the scanned log contains, or starts directly after, the snapshot's last block.
+
+        Raises:
+            CorruptionError: If the log and the snapshot contradict each other.
+        """
         snapshot = self._snapshot
         held = self._held
         if self._segments[0].header is None:
@@ -241,7 +270,7 @@ class _Reader:
         if snapshot.index == self.base.index:
             found = self.base.term, self.base.chain
             agrees = found == (snapshot.term, snapshot.chain)
-            conflict = not agrees  # a log begins only after what was committed
+            conflict = not agrees  # a log's base is always committed, so it must match
         elif held is None:
             return False
         else:
@@ -267,7 +296,7 @@ class _Reader:
 
 
 def read_sealed(disk: Disk, segment: Found, position: Position, stop_index: int, accept: Accept) -> bool:
-    """Read a segment that has a successor, up to `stop_index`; whether all of it was there and sound."""
+    """Read a sealed segment (any but the last) up to `stop_index`, and return whether it is complete and valid."""
     if not _continues(segment.header, position):
         return False
     data = read_whole(disk, segment.path)
@@ -285,9 +314,9 @@ def read_sealed(disk: Disk, segment: Found, position: Position, stop_index: int,
 
 
 def read_last(disk: Disk, segment: Found, position: Position, accept: Accept) -> Tail:
-    """Read the last segment: accept what is proven durable, return the rest as a tail.
+    """Read the last segment: pass the records known to be durable to `accept`, and return the rest as a `Tail`.
 
-    `accept` gets all sound records if the segment is faulty: a hole proves those before it durable.
+    If the segment has lost a durable record, all valid records before it were durable too, and go to `accept`.
     """
     if segment.header is None or not _continues(segment.header, position):
         return Tail(synced_index=0, records=[], torn=b"", faulty_from=position.last_index + 1)
@@ -316,18 +345,18 @@ def read_last(disk: Disk, segment: Found, position: Position, accept: Accept) ->
 
 
 def written_from(data: bytes, offset: int) -> bytes:
-    """The bytes of a segment from `offset` on, without the zeros at its end that are written ahead."""
+    """Return a segment's bytes from `offset` on, without the preallocated zeros at its end."""
     end = len(data)
-    while data.endswith(_ZEROS, offset, end):  # some megabytes, for which `rstrip` alone would take 30 ms
+    while data.endswith(_ZEROS, offset, end):  # `rstrip` alone would take 30 ms for a few megabytes
         end -= len(_ZEROS)
     return data[offset:end].rstrip(b"\0")
 
 
 def save_torn(disk: Disk, directory: str, segment: Found, torn: bytes) -> str:
-    """Keep bytes about to be cut, for a person to look at; returns the path."""
+    """Save the bytes of a torn write to a `.torn` file for an operator to inspect, and return its path."""
     path = segment.path.removesuffix(".log") + ".torn"
     if disk.exists(path):
-        disk.remove(path)  # left by an opening that crashed before it had cut
+        disk.remove(path)  # left by a recovery that crashed before it finished
     with closing(disk.open(path, create=True)) as file:
         file.write_at(0, torn)
         file.sync()
@@ -345,7 +374,11 @@ def _continues(header: SegmentHeader | None, position: Position) -> bool:
 
 
 def _next_record(data: bytes, offset: int, position: Position) -> Header | None:
-    """The sound record at `offset` if it follows `position`. Raises: RecordVersionError."""
+    """Return the header of the record at `offset`, or None if the record is invalid or does not follow `position`.
+
+    Raises:
+        RecordVersionError: If the record has a newer format version.
+    """
     try:
         header = verify_record(data, offset, BODY_BYTES_MAX)
     except RecordError:
@@ -354,9 +387,9 @@ def _next_record(data: bytes, offset: int, position: Position) -> Header | None:
 
 
 def highest_watermark(data: bytes, offset: int, end: int, last_index: int) -> int:
-    """The highest `synced_index` in sound records between `offset` and `end`, beyond a hole.
+    """Search the bytes after an invalid record for valid headers, and return their highest `synced_index`.
 
-    Bodies under a sound header are stepped over, so that a value that looks like a record proves nothing.
+    The body after a valid header is skipped, so that a user's value that looks like a record is not mistaken for one.
     """
     highest = 0
     while (offset := data.find(MAGIC_BYTES, offset, end)) >= 0:

@@ -1,12 +1,12 @@
-"""Segment files: a header of 4 KiB, then records, then zeros that were written ahead.
+"""Log segment files, which consist of a 4 KiB header, records, and preallocated zeros.
 
-A segment is created under a temporary name, synced and renamed, and its directory is synced. So a segment with its
-final name has a sound header, or was damaged later. Everything below its first index was synced before, and the header
-says so. Segments are never reused, so bytes in a segment were written to that segment.
+A segment is created under a temporary name, synced and renamed, and then its directory is synced. A segment with its
+final name therefore has a valid header, unless it was corrupted later. All entries below its first index were synced
+earlier, and the header records that. Segment files are never reused, so they never contain another segment's old bytes.
 
-Zeros are written *ahead* of the records, because a write is much cheaper to sync if it changes neither the size nor the
-block map of a file (0.465 against 0.550 ms, measured for one small block). They must be written: allocated blocks would
-still change the map at the first write.
+Zeros are written *ahead* of the records (a "prewrite"), because a sync is much cheaper if the write changes neither the
+file's size nor its block map: 0.465 ms instead of 0.550 ms, measured for one small block. The zeros must really be
+written. With blocks that were only allocated, the first write would still change the block map.
 
 Source: protocol §1.3, §1.5, §1.7, §10.2; docs/decisions/0008-flushing-beside-the-loop.md.
 """
@@ -25,9 +25,12 @@ from copycat.io.storage.disk import Disk, File, failure, is_full, passes
 MAGIC = b"COPYCATL"
 FORMAT_VERSION = 1
 SEGMENT_HEADER_BYTES = 4096
-PREWRITE_LEAST_BYTES = 256 << 10  # ahead at first: a program that runs for a moment leaves them behind
-PREWRITE_HIGH_BYTES = 4 << 20  # ahead at most, and again when a quarter is left: four of the largest usual blocks
-PREWRITE_STEP_BYTES = 1 << 20  # synced step by step, so that a flush in between waits for little
+# The first prewrite is small, because a short-lived program leaves the unused zeros on disk.
+PREWRITE_LEAST_BYTES = 256 << 10
+# Enough for four of the largest usual blocks. The next prewrite starts when a quarter of the zeros is left.
+PREWRITE_HIGH_BYTES = 4 << 20
+# A prewrite is synced in steps of this size, so that a concurrent flush waits only briefly.
+PREWRITE_STEP_BYTES = 1 << 20
 TEMPORARY_SUFFIX = ".tmp"
 
 _HEADER = struct.Struct("<8sIIQQQQQ16sQI")
@@ -37,12 +40,16 @@ _VOIDS_OLDER = 1  # the only flag
 
 
 class SegmentHeader(msgspec.Struct, frozen=True):
-    """The header of a segment.
+    """The header of a log segment file.
 
-    `chain`, `previous_term` and `previous_time` belong to the index before the first. All up to `synced_index` was
-    durable when the file was born. `faulty_from` is the first lost index of a log under repair, 0 for a sound log.
-    `cluster_id` is b"" while the cluster is unformed. `voids_older`: the log begins here, on a snapshot, and older
-    segments count for nothing, whatever they hold.
+    Attributes:
+        previous_term: The term of the entry just before `first_index`.
+        chain: The log's running checksum at that entry.
+        synced_index: The highest index that was durable when the file was created.
+        faulty_from: The first lost index of a log that is being repaired, or 0 for an intact log.
+        cluster_id: The cluster's id, or b"" if the cluster is not formed yet.
+        previous_time: The log time of the entry just before `first_index`.
+        supersedes_all: Whether the log restarts here after a snapshot, so that all older segments are ignored.
     """
 
     generation: int
@@ -57,7 +64,7 @@ class SegmentHeader(msgspec.Struct, frozen=True):
 
     @property
     def base(self) -> LogBase:
-        """The base that the first index follows."""
+        """The log position just before this segment's first index."""
         return LogBase(self.first_index - 1, self.previous_term, self.chain, self.previous_time)
 
     def encode(self) -> bytes:
@@ -79,7 +86,12 @@ class SegmentHeader(msgspec.Struct, frozen=True):
 
 
 def decode_segment_header(data: bytes, path: str) -> SegmentHeader:
-    """Decode the header of the segment at `path`. Raises: CorruptionError; ForeignDirectoryError if too new."""
+    """Decode the header of the segment file at `path` from `data`.
+
+    Raises:
+        CorruptionError: If the header is incomplete or corrupt.
+        ForeignDirectoryError: If the header has a newer format version.
+    """
     if len(data) < SEGMENT_HEADER_BYTES:
         raise CorruptionError(f"{path}: the segment header is cut short")
     magic, version, chain, generation, first, term, synced, faulty, cluster, time, flags = _HEADER.unpack_from(data)
@@ -107,17 +119,18 @@ def segment_file_name(name: str, generation: int, first_index: int) -> str:
 
 
 def parse_segment_file_name(name: str, file_name: str) -> tuple[int, int] | None:
-    """Generation and first index, or None if the file is not a segment of the log `name`."""
+    """Return the generation and first index in a file name, or None if it is not a segment of the log `name`."""
     match = re.fullmatch(re.escape(name) + r"-(\d{8,})-(\d{20})\.log", file_name)
     return (int(match[1]), int(match[2])) if match else None
 
 
 class Segment:
-    """One segment file. Positions are planned by the log; only the flush touches the file.
+    """A segment file of the log. The log assigns the records' offsets, and flushes write the records.
 
-    `end` is where the next record goes. It runs ahead of the file while records wait to be flushed. `noted` is the last
-    place that the log's index has, or the first record's. `born` says that the file is there, durably, its name
-    included.
+    Attributes:
+        end: The offset for the next record. It is ahead of the file's contents while records wait to be flushed.
+        last_indexed_offset: The last offset in the log's sparse index, or the offset of the first record.
+        is_created: Whether the file exists durably under its final name.
     """
 
     def __init__(self, disk: Disk, directory: str, name: str, header: SegmentHeader, end: int) -> None:
@@ -130,12 +143,12 @@ class Segment:
         self._disk = disk
         self._directory = directory
         self._file: File | None = None
-        # Zeros are written only at and beyond the frontier, under the lock, and so never over a record.
+        # Zeros are written only from this offset on, under the lock, so they never overwrite a record.
         self._frontier = 0
         self._lock = threading.Lock()
 
     def create(self, records: bytes = b"") -> None:
-        """Bring the file into being with its header and `records`, all of it durable, its name included."""
+        """Create the file atomically and durably, with its header and `records`."""
         temporary = self.path + TEMPORARY_SUFFIX
         file = self._disk.open(temporary, create=True)
         try:
@@ -146,7 +159,7 @@ class Segment:
         except BaseException as error:
             file.close()
             if passes(error) and self._disk.exists(temporary):
-                self._disk.remove(temporary)  # it takes room, and is not written again
+                self._disk.remove(temporary)  # free its space: the file is never reused
             raise
         with self._lock:
             self._file = file
@@ -154,9 +167,10 @@ class Segment:
         self.born = True
 
     def write(self, offset: int, data: bytes) -> None:
-        """Write records. Waits for a prewrite only where they reach beyond the zeros already there.
+        """Write records at `offset`. This waits for a running prewrite only if they extend past the existing zeros.
 
-        Raises OSError: because there is not enough room, which passes, or of a disk that has failed.
+        Raises:
+            OSError: If the disk is full, which is transient, or has failed.
         """
         file = self._file
         if file is None:
@@ -175,7 +189,11 @@ class Segment:
             raise failure(error, "a write", self.path) from error
 
     def sync(self) -> None:
-        """Make what was written durable. Raises OSError, always of a disk that has failed: it had taken the data."""
+        """Make the written records durable.
+
+        Raises:
+            OSError: If the sync fails. This always counts as a disk failure, because the write had been accepted.
+        """
         file = self._file
         if file is None:
             raise InvariantError(f"{self.path} was synced before it was created")
@@ -185,14 +203,14 @@ class Segment:
             raise failure(error, "a sync", self.path) from error
 
     def room_ahead(self) -> int | None:
-        """The number of zeros that lie beyond the planned end; None while there is no file to write them to."""
+        """Return the number of preallocated zero bytes after `end`, or None if the file is not open."""
         return None if self._file is None else self._frontier - self.end
 
     def prewrite(self, target: int) -> None:
-        """Extend the zeros up to `target`, on any thread, as far as the host lets it: they only save time.
+        """Fill the file with zeros up to offset `target`. This may run on any thread.
 
-        It has a handle of its own: the system tells each handle of a failed sync once, and this one must not
-        take the news away from the flush.
+        Transient errors are ignored, because the zeros are only an optimization. This method opens its own descriptor,
+        because the kernel reports a failed sync only once per descriptor, and the flush must still see the error.
         """
         try:
             with self._lock:
@@ -209,7 +227,7 @@ class Segment:
                 raise
 
     def _prewrite_step(self, file: File, target: int) -> bool:
-        """Write some zeros; whether there may be more to write."""
+        """Write and sync the next chunk of zeros, and return whether more may remain to be written."""
         with self._lock:
             size = min(PREWRITE_STEP_BYTES, target - self._frontier)
             if self._file is None or size <= 0:

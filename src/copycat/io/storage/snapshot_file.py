@@ -1,16 +1,16 @@
-"""Snapshot files: a header, the chunks of a snapshot, and an end mark that proves it complete.
+"""The snapshot file format: a header, the snapshot's chunks, and an end mark which proves that the file is complete.
 
     magic | format version | payload length | payload: a MessagePack map | crc32 of the header
     for each chunk: length | crc32 | bytes
     end mark: a length of zero | number of chunks | size of the file | BLAKE2b-128 of everything before it
 
-A chunk's own checksum names the damage, and lets a reader use a chunk before it has read the rest. It cannot see that
-sound chunks are missing, or stand in another order; the end mark can. Its digest is BLAKE2b and not a longer CRC-32: a
-snapshot stands in for the whole log and may have gigabytes, for which one mistake in four thousand million unnoticed is
-too many, and it costs little (2 ms a MiB, beside the loop).
+Each chunk's checksum locates corruption, and lets a reader use the chunk before reading the rest. Only the end mark can
+detect that valid chunks are missing or reordered. Its digest is BLAKE2b rather than another CRC-32, because a snapshot
+replaces the whole log and may be gigabytes in size, so missing one error in four billion is too risky. The cost is
+small: 2 ms per MiB, on a background thread.
 
-What chunks hold is not this file's business. Everything is read in bounded slices, and every length is checked against
-its limit and against what remains before memory is taken.
+This module does not interpret the chunks. Every read is bounded, and every length is checked against its limit and
+against the remaining file size before memory is allocated.
 
 Source: protocol §1.8, §10.12; reliability §4 "Recovery table".
 """
@@ -32,8 +32,9 @@ from copycat.io.storage.disk import Disk, File
 
 MAGIC = b"COPYCATS"
 FORMAT_VERSION = 1
-PAYLOAD_BYTES_MAX = 1 << 20  # a configuration of thousands of members; keeps a rotten length from asking for gigabytes
-CHUNK_BYTES_MAX = 1 << 20  # three times the largest that is written
+# Enough for a configuration of thousands of members. The limit stops a corrupt length from allocating gigabytes.
+PAYLOAD_BYTES_MAX = 1 << 20
+CHUNK_BYTES_MAX = 1 << 20  # three times the largest chunk that is written
 
 _HEADER = struct.Struct("<8sII")
 _CHECKSUM = struct.Struct("<I")
@@ -45,11 +46,16 @@ FILE_BYTES_MIN = _HEADER.size + _CHECKSUM.size + END_BYTES
 
 
 class SnapshotHeader(msgspec.Struct, frozen=True):
-    """The header of a snapshot: where in the log it stands, and the configuration in force there.
+    """The header of a snapshot: its position in the log, and the cluster configuration at that position.
 
-    `index`, `term`, `chain` and `time` (log time in milliseconds) belong to the last entry it covers, which ends a
-    block. `cluster_id` has 16 bytes, or none. `configuration` is not looked into; it was appended at
-    `configuration_index`, 0 if it was never in the log.
+    Attributes:
+        index: The last index that the snapshot covers, which is the end of a block.
+        term: The term of that entry.
+        chain: The log's running checksum at that entry.
+        time: The log time of that entry, in milliseconds.
+        cluster_id: The cluster's 16-byte id, or empty.
+        configuration: The encoded configuration, which this module does not interpret.
+        configuration_index: The index at which the configuration was appended, or 0 if it was never in the log.
     """
 
     index: int
@@ -62,7 +68,7 @@ class SnapshotHeader(msgspec.Struct, frozen=True):
 
     @property
     def base(self) -> LogBase:
-        """The base from which a log goes on here."""
+        """The position from which the log continues after this snapshot."""
         return LogBase(self.index, self.term, self.chain, self.time)
 
     def encode(self) -> bytes:
@@ -75,9 +81,12 @@ class SnapshotHeader(msgspec.Struct, frozen=True):
 
 
 class SnapshotFile:
-    """A snapshot on disk, whose header is sound. It is opened for each call, so it may be used on any thread.
+    """A snapshot file whose header has been verified. Each call opens the file anew, so any thread may use it.
 
-    `size` counts the bytes of the file. Once two newer snapshots are durable it is removed, but for its readers.
+    The file is deleted once two newer snapshots are durable, but readers that have it open can finish.
+
+    Attributes:
+        size: The size of the file in bytes.
     """
 
     def __init__(self, disk: Disk, path: str, header: SnapshotHeader, size: int) -> None:
@@ -87,9 +96,11 @@ class SnapshotFile:
         self._disk = disk
 
     def chunks(self) -> Iterator[bytes]:
-        """The chunks in order, each verified. Only when the last has come is it certain that none is missing.
+        """Verify and yield the chunks in order. A missing chunk is detected only at the end of the iteration.
 
-        Raises: CorruptionError that names the file and where; LogError if the file was removed for newer ones.
+        Raises:
+            CorruptionError: If the file is corrupt. The message names the file and the offset.
+            LogError: If the file was deleted because newer snapshots exist.
         """
         file = self._open()
         try:
@@ -121,17 +132,31 @@ class SnapshotFile:
             file.close()
 
     def verify(self) -> None:
-        """Read all of it. Raises: as `chunks`."""
+        """Read the whole file and verify its checksums.
+
+        Raises:
+            CorruptionError: If the file is corrupt.
+            LogError: If the file was deleted because newer snapshots exist.
+        """
         for _ in self.chunks():
             pass
 
     def read(self, offset: int, length: int) -> bytes:
-        """Bytes of the file as they are; fewer only at its end. Raises: as `chunks`."""
+        """Return `length` raw bytes from `offset`, or fewer at the end of the file.
+
+        Raises:
+            CorruptionError: If the disk cannot read the bytes.
+            LogError: If the file was deleted because newer snapshots exist.
+        """
         with closing(self.reader()) as reader:
             return reader.read(offset, length)
 
     def reader(self) -> "SnapshotReader":
-        """The file held open, to be sent piece by piece. Raises: LogError if the file was removed for newer ones."""
+        """Open the file and return a reader, for sending the snapshot in chunks.
+
+        Raises:
+            LogError: If the file was deleted because newer snapshots exist.
+        """
         return SnapshotReader(self.path, self._open(), self.size)
 
     def _open(self) -> File:
@@ -155,9 +180,9 @@ class SnapshotFile:
 
 
 class SnapshotReader:
-    """A snapshot's file held open: it can be read to its end although newer ones take its place. Close it.
+    """An open snapshot file, which stays readable even if newer snapshots cause it to be deleted.
 
-    Used on one thread at a time.
+    Use it on one thread at a time, and close it afterwards.
     """
 
     def __init__(self, path: str, file: File, size: int) -> None:
@@ -166,7 +191,11 @@ class SnapshotReader:
         self._file = file
 
     def read(self, offset: int, length: int) -> bytes:
-        """Bytes of the file as they are; fewer only at its end. Raises: CorruptionError where the disk cannot read."""
+        """Return `length` raw bytes from `offset`, or fewer at the end of the file.
+
+        Raises:
+            CorruptionError: If the disk cannot read the bytes.
+        """
         check(offset >= 0 and length >= 0, "a file is read within itself", offset, length)
         return _read(self._file, self._path, offset, max(0, min(length, self.size - offset)))
 
@@ -175,7 +204,7 @@ class SnapshotReader:
 
 
 class SnapshotEncoder:
-    """The bytes of a snapshot file, piece by piece. `size` counts those made so far."""
+    """Produces the bytes of a snapshot file incrementally. `size` is the number of bytes produced so far."""
 
     def __init__(self, header: SnapshotHeader) -> None:
         self.size = 0
@@ -184,7 +213,7 @@ class SnapshotEncoder:
         self._digest = hashlib.blake2b(digest_size=_DIGEST_BYTES)
 
     def chunk(self, *chunks: bytes) -> bytes:
-        """Encode chunks of 1 byte to CHUNK_BYTES_MAX, to be written."""
+        """Encode chunks of 1 to CHUNK_BYTES_MAX bytes each. The first result also includes the file header."""
         pieces = [self._begun()]
         for data in chunks:
             check(0 < len(data) <= CHUNK_BYTES_MAX, "a chunk of a snapshot is bounded, and not empty", len(data))
@@ -193,7 +222,7 @@ class SnapshotEncoder:
         return self._counted(b"".join(pieces))
 
     def end(self) -> bytes:
-        """Encode the end, to be written after the last chunk."""
+        """Encode the end mark, which must be written after the last chunk."""
         begun = self._begun()
         mark = _END.pack(0, self._count, self.size + len(begun) + END_BYTES)
         counted = self._counted(begun + mark)
@@ -211,7 +240,12 @@ class SnapshotEncoder:
 
 
 def open_snapshot(disk: Disk, path: str) -> SnapshotFile:
-    """The snapshot at `path`, of which only the header is read. Raises: CorruptionError; ForeignDirectoryError."""
+    """Read and verify the header of the snapshot file at `path`, and return a `SnapshotFile`.
+
+    Raises:
+        CorruptionError: If the header is corrupt.
+        ForeignDirectoryError: If the file has an unknown format version.
+    """
     with closing(disk.open(path)) as file:
         size = file.size()
         data = _read_header(file, path, size)
@@ -229,13 +263,18 @@ def snapshot_file_name(name: str, index: int, term: int) -> str:
 
 
 def parse_snapshot_file_name(name: str, file_name: str) -> tuple[int, int] | None:
-    """Index and term, or None if the file is not a snapshot of the log `name`."""
+    """Return the index and term in a file name, or None if it is not a snapshot of the log `name`."""
     match = re.fullmatch(re.escape(name) + r"-(\d{20})-(\d{1,20})\.snapshot", file_name)
     return (int(match[1]), int(match[2])) if match else None
 
 
 def _read_header(file: File, path: str, size: int) -> bytes:
-    """The header, whose checksum is right. Raises: CorruptionError, ForeignDirectoryError."""
+    """Read a snapshot file's header, verify its checksum, and return its raw bytes.
+
+    Raises:
+        CorruptionError: If the header is corrupt.
+        ForeignDirectoryError: If the file has an unknown format version.
+    """
     head = _read(file, path, 0, min(size, _HEADER.size))
     if len(head) < _HEADER.size:
         raise CorruptionError(f"{path} at byte 0: the header is cut short")
@@ -259,7 +298,7 @@ def _read_header(file: File, path: str, size: int) -> bytes:
 
 
 def _problem(header: SnapshotHeader) -> str | None:
-    """Return which field of a header is out of its range."""
+    """Return a description of the first header field that is out of range, or None if all fields are valid."""
     if not 1 <= header.index < 2**63:
         return f"index {header.index}"
     if not 1 <= header.term < 2**63:
@@ -276,7 +315,7 @@ def _problem(header: SnapshotHeader) -> str | None:
 
 
 def _read(file: File, path: str, offset: int, length: int) -> bytes:
-    """Bytes of a file. A place that the disk cannot read is as bad as one that has rotted."""
+    """Read bytes from a snapshot file, and report an unreadable sector (EIO) as CorruptionError."""
     try:
         return file.read(offset, length)
     except OSError as error:

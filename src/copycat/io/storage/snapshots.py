@@ -1,11 +1,11 @@
-"""The snapshots of one log: taken here, or received from a leader. Two of them are kept.
+"""Manages a member's snapshot files, whether taken locally or received from a leader. The two newest are retained.
 
-A snapshot is written under a temporary name, synced and renamed, and its directory is synced. So one with its final
-name is whole, or was damaged later. If the newest is damaged, the one before it serves as well, with the log after it.
-So the log is discarded only up to the end of the *older* snapshot, and a snapshot is removed only when two newer ones
-are durable.
+A snapshot is written under a temporary name, synced and renamed, and then its directory is synced. A file with its
+final name is therefore complete, unless it was corrupted later. If the newest snapshot is corrupt, the previous
+snapshot and the log after it are used instead. For that reason, the log is discarded only up to the end of the *older*
+snapshot, and a snapshot is deleted only when two newer snapshots are durable.
 
-This module shares nothing with the log and its flushes. One thread may write a snapshot and another receive one while a
+This module shares no state with the log. One thread may write a snapshot and another may receive a snapshot while a
 third flushes the log.
 
 Source: protocol §1.8; reliability §4 "Recovery table".
@@ -34,16 +34,17 @@ from copycat.io.storage.snapshot_file import (
 _log = logging.getLogger(__name__)
 
 KEPT = 2
-SYNC_BYTES = 8 << 20  # synced bit by bit: a flush of the log beside it must not wait for gigabytes on their way
+# Sync at this interval, so that a concurrent log flush never waits for gigabytes of unwritten snapshot data.
+SYNC_BYTES = 8 << 20
 WRITTEN_SUFFIX = ".tmp"
 RECEIVED_SUFFIX = ".received"
 BAD_SUFFIX = ".bad"
 DIVERGED_SUFFIX = ".diverged"
-PART_SUFFIX = ".part"  # of a backup
+PART_SUFFIX = ".part"  # for a backup that is being written
 
 
 class Snapshots:
-    """The snapshots of the log `name` in a directory that exists and is locked. Opened with `Snapshots.open`."""
+    """Manages the snapshot files in a data directory that exists and is locked. Create it with `Snapshots.open`."""
 
     def __init__(self, disk: Disk, directory: str, name: str, cluster_id: bytes, spare_bytes: int = 0) -> None:
         self.directory = directory
@@ -51,9 +52,9 @@ class Snapshots:
         self.cluster_id = cluster_id  # may be set once the cluster is formed
         self._disk = disk
         self._spare_bytes = spare_bytes
-        self._kept: list[SnapshotFile] = []  # newest first; replaced, never changed
-        self._bad: dict[str, str] = {}  # path of one with a damaged header, and what is wrong with it
-        self._lock = threading.Lock()  # held while files get or lose their names
+        self._kept: list[SnapshotFile] = []  # newest first; the list is replaced, never mutated
+        self._bad: dict[str, str] = {}  # the error message for each file with a corrupt header
+        self._lock = threading.Lock()  # held while files are renamed or removed
         self._writer: SnapshotWriter | None = None
         self._reception: IncomingFile | None = None
 
@@ -61,11 +62,14 @@ class Snapshots:
     def open(
         cls, disk: Disk, directory: str, *, name: str = "copycat", cluster_id: bytes = b"", spare_bytes: int = 0
     ) -> "Snapshots":
-        """Find the snapshots by their headers, and remove what was left unfinished.
+        """Find the snapshots in `directory`, read their headers, and delete any unfinished snapshot files.
 
         Args:
-            spare_bytes: the room on the disk that none of them takes: the log needs it more. Raises:
-                ForeignDirectoryError for another cluster's snapshot or an unknown format version; OSError.
+            spare_bytes: The free disk space that snapshots must leave for the log.
+
+        Raises:
+            ForeignDirectoryError: If a snapshot belongs to another cluster or has an unknown format version.
+            OSError: If the directory cannot be read.
         """
         snapshots = cls(disk, directory, name, cluster_id, spare_bytes)
         snapshots._find()
@@ -73,40 +77,44 @@ class Snapshots:
 
     @property
     def files(self) -> tuple[SnapshotFile, ...]:
-        """Those kept, oldest first. Only their headers are known to be sound."""
+        """The retained snapshot files, oldest first. Only their headers are known to be valid."""
         return tuple(reversed(self._kept))
 
     @property
     def bases(self) -> tuple[LogBase, ...]:
-        """The ends of those kept, oldest first."""
+        """The log positions at which the retained snapshots end, oldest first."""
         return tuple(file.header.base for file in reversed(self._kept))
 
     @property
     def indices(self) -> tuple[int, ...]:
-        """The last indices of those kept, oldest first."""
+        """The last index of each retained snapshot, oldest first."""
         return tuple(file.header.index for file in reversed(self._kept))
 
     @property
     def newest_size(self) -> int:
-        """The size of the newest file kept, in bytes; 0 without one."""
+        """The size of the newest snapshot file in bytes, or 0 if there is none."""
         kept = self._kept
         return kept[0].size if kept else 0
 
     @property
     def discardable_index(self) -> int:
-        """All of the log up to here is covered twice and may be discarded; 0 while there are not two snapshots."""
+        """The index up to which two snapshots cover the log, so that it may be discarded, or 0 until there are two."""
         kept = self._kept
         return kept[KEPT - 1].header.index if len(kept) >= KEPT else 0
 
     def newest(self, read: Callable[[SnapshotFile], object] = SnapshotFile.verify) -> SnapshotFile | None:
-        """The newest snapshot, all of it verified; None if there is none.
+        """Return the newest snapshot that passes full verification, or None if there are no snapshots.
 
-        One that has rotted is set aside with a warning, and the one before it is taken; older ones than the two that
-        are kept then are removed. Raises: CorruptionError if there are some and none is sound, which leaves them; and
-        what `read` raises of a sound one.
+        A corrupt snapshot is quarantined with a warning, and the previous snapshot is tried. Afterwards, all but the
+        two newest remaining snapshots are deleted.
 
         Args:
-            read: reads all its chunks, so that one pass is enough. What came of one that has rotted is of no use.
+            read: A function that reads all chunks of a snapshot, so that it is loaded and verified in a single pass.
+                Any data that it read from a corrupt snapshot must be discarded. Its exceptions for a valid snapshot
+                propagate.
+
+        Raises:
+            CorruptionError: If snapshots exist but none is valid. The files are then left in place.
         """
         bad = dict(self._bad)
         for file in self._kept:
@@ -128,14 +136,15 @@ class Snapshots:
         return None
 
     def set_aside(self) -> None:
-        """Put all away, none of which is sound, so that those to come need not be newer."""
+        """Quarantine all snapshots when none is valid, so that a snapshot with a lower index can be accepted."""
         bad = {**{file.path: "it is not sound" for file in self._kept}, **self._bad}
         self._set_aside(bad, None)
 
     def begin(self, header: SnapshotHeader) -> "SnapshotWriter":
-        """A writer for a snapshot of this member's own; one at a time.
+        """Return a writer for a new local snapshot. Only one snapshot may be written at a time.
 
-        Raises: LogError if there is a newer one already.
+        Raises:
+            LogError: If a newer snapshot already exists.
         """
         check(self._writer is None or self._writer.ended, "one snapshot is written at a time")
         self._require_newest(header.index)
@@ -144,10 +153,12 @@ class Snapshots:
         return writer
 
     def receive(self, index: int, term: int, size: int) -> "IncomingFile":
-        """Take in the file of a snapshot that a leader announces, of `size` bytes; the reception before it ends.
+        """Start receiving a snapshot file of `size` bytes from the leader, and abort any transfer in progress.
 
-        Raises: LogError if there is a newer one already; ProtocolError if nothing can be that small; OSError if the
-        disk has no room for all of it.
+        Raises:
+            LogError: If a newer snapshot already exists.
+            ProtocolError: If the index, term or size is too small to be valid.
+            OSError: If the disk does not have enough free space for the whole file.
         """
         if index < 1 or term < 1 or size < FILE_BYTES_MIN:
             raise ProtocolError(f"a peer announced a snapshot at index {index} of term {term} with {size} bytes")
@@ -159,11 +170,11 @@ class Snapshots:
         return self._reception
 
     def require_room(self, size: int) -> None:
-        """Raises: OSError if so much more would take what is to be spared."""
+        """Raise OSError (ENOSPC) if writing `size` more bytes would use the disk space that is reserved for the log."""
         try:
             free = self._disk.free_space(self.directory)
         except OSError:
-            return  # it cannot tell, and is asked to write instead
+            return  # the free space is unknown, so just attempt the write
         if free < size + self._spare_bytes:
             raise OSError(
                 errno.ENOSPC,
@@ -173,12 +184,17 @@ class Snapshots:
             )
 
     def evidence_path(self, header: SnapshotHeader) -> str:
-        """Return the path to which `put_aside` puts a state."""
+        """Return the path of the file to which `save_diverged_state` writes the state with this header."""
         return self._path(header.index, header.term) + DIVERGED_SUFFIX
 
     def put_aside(self, header: SnapshotHeader, chunks: Iterable[bytes]) -> None:
-        """Write a whole state for a person to look at; no start will believe in it. Raises: OSError, and what `chunks`
-        raises, and then there is no such file."""
+        """Write a member's diverged state to a file for an operator to inspect. Recovery ignores this file.
+
+        If writing fails or `chunks` raises an exception, no file is left behind.
+
+        Raises:
+            OSError: If the file cannot be written.
+        """
         encoder = SnapshotEncoder(header)
         written = self._aside(header.index, header.term, DIVERGED_SUFFIX + WRITTEN_SUFFIX)
         try:
@@ -193,9 +209,11 @@ class Snapshots:
             raise
 
     def publish(self, aside: "Aside", header: SnapshotHeader) -> SnapshotFile:
-        """Give a file that is whole and synced its name, durably, then remove what is older than the two newest.
+        """Durably rename a complete, synced file to its final name, and delete all but the two newest snapshots.
 
-        Raises: LogError, with the file removed, if two newer ones were completed meanwhile; OSError.
+        Raises:
+            LogError: If two newer snapshots were completed in the meantime. The file is then deleted.
+            OSError: If a file cannot be renamed or deleted.
         """
         path = self._path(header.index, header.term)
         with self._lock:
@@ -214,7 +232,7 @@ class Snapshots:
             return published
 
     def _find(self) -> None:
-        self._disk.sync_directory(self.directory)  # a name that only the cache knows must not be counted on
+        self._disk.sync_directory(self.directory)  # do not rely on directory entries that are not durable
         kept: list[SnapshotFile] = []
         for file_name in self._disk.list(self.directory):
             path = f"{self.directory}/{file_name}"
@@ -243,7 +261,11 @@ class Snapshots:
         return file
 
     def open_received(self, aside: "Aside", index: int, term: int) -> SnapshotFile:
-        """The file received, all of it verified. Raises: ProtocolError if it is not sound or not what was announced."""
+        """Open a snapshot file that was received from the leader, and verify all of it.
+
+        Raises:
+            ProtocolError: If the file is corrupt, or does not match the announced index and term.
+        """
         try:
             file = self._open(aside.path, (index, term))
             file.verify()
@@ -252,7 +274,12 @@ class Snapshots:
         return file
 
     def _set_aside(self, bad: dict[str, str], good: SnapshotFile | None) -> None:
-        """Put away those that are bad, now that there is a sound one, or that it is known that there is none."""
+        """Log a warning for each corrupt snapshot, and add the suffix `.bad` to its file name.
+
+        Args:
+            bad: The error message for each corrupt file, by path.
+            good: The valid snapshot that is used instead, or None if there is none.
+        """
         used = good.path if good is not None else "none"
         for path, what in bad.items():
             _log.warning(
@@ -270,7 +297,7 @@ class Snapshots:
             self._kept = [file for file in self._kept if file.path not in bad]
 
     def _prune(self) -> None:
-        """Remove all but the two newest, oldest first."""
+        """Delete all but the two newest snapshots, oldest first."""
         surplus = self._kept[KEPT:]
         self._kept = self._kept[:KEPT]
         for file in reversed(surplus):
@@ -291,9 +318,12 @@ class Snapshots:
 
 
 def find_newest(disk: Disk, directory: str, name: str = "copycat") -> SnapshotFile | None:
-    """Find the newest snapshot of a directory that another process may have locked; None: there is none.
+    """Return the newest snapshot in a directory that another process may have locked, or None if there is none.
 
-    Raises: as `open_snapshot`; FileNotFoundError if it is removed just now.
+    Raises:
+        CorruptionError: If the snapshot's header is corrupt.
+        ForeignDirectoryError: If the snapshot has an unknown format version.
+        FileNotFoundError: If the snapshot is deleted during this call.
     """
     found = [(parse_snapshot_file_name(name, each), each) for each in disk.list(directory)]
     newest = max(((parsed, each) for parsed, each in found if parsed is not None), default=None)
@@ -301,7 +331,7 @@ def find_newest(disk: Disk, directory: str, name: str = "copycat") -> SnapshotFi
 
 
 def _read_sound(file: SnapshotFile, read: Callable[[SnapshotFile], object]) -> None:
-    """Raises: CorruptionError of a file that has rotted, whatever `read` made of it; and what that raises."""
+    """Call `read(file)`. If it fails and the file is corrupt, raise CorruptionError instead of its exception."""
     try:
         read(file)
     except CorruptionError:
@@ -312,7 +342,7 @@ def _read_sound(file: SnapshotFile, read: Callable[[SnapshotFile], object]) -> N
 
 
 class _Unfinished:
-    """A file on its way to be a snapshot. Used on one thread at a time."""
+    """The base class for a snapshot that is still being written or received. Use it on one thread at a time."""
 
     def __init__(self, snapshots: Snapshots, aside: "Aside") -> None:
         self.ended = False
@@ -320,7 +350,7 @@ class _Unfinished:
         self._aside = aside
 
     def abort(self) -> None:
-        """Leave nothing of it. May be called at any time, also after it has ended."""
+        """Delete the temporary file. This does nothing if the snapshot has already been finished or aborted."""
         if not self.ended:
             self.ended = True
             self._aside.remove()
@@ -331,7 +361,7 @@ class _Unfinished:
 
     @contextmanager
     def _or_nothing(self) -> Iterator[None]:
-        """Leave nothing of it if this fails."""
+        """Abort the snapshot and delete its temporary file if the `with` block raises an exception."""
         self._require_going()
         try:
             yield
@@ -341,9 +371,9 @@ class _Unfinished:
 
 
 class SnapshotWriter(_Unfinished):
-    """Writes one snapshot. Whatever it raises, the file aside is gone and no snapshot was touched.
+    """Writes a local snapshot. After any error, the temporary file is deleted and existing snapshots are unchanged.
 
-    An OSError of a sync means what it means everywhere: the disk has failed, end the process.
+    As elsewhere, an OSError from a sync means that the disk has failed and the process must exit.
     """
 
     def __init__(self, snapshots: Snapshots, header: SnapshotHeader, aside: "Aside") -> None:
@@ -352,12 +382,22 @@ class SnapshotWriter(_Unfinished):
         self._encoder = SnapshotEncoder(header)
 
     def write(self, *chunks: bytes) -> None:
-        """Add chunks of 1 byte to 1 MiB. Raises: OSError, LogError once it has ended."""
+        """Append chunks of 1 byte to 1 MiB each to the snapshot.
+
+        Raises:
+            OSError: If the file cannot be written.
+            LogError: If the snapshot has already been finished or aborted.
+        """
         with self._or_nothing():
             self._aside.append(self._encoder.chunk(*chunks))
 
     def finish(self) -> SnapshotFile:
-        """Make it durable under its name. Raises: OSError; LogError if newer ones were completed meanwhile."""
+        """Write the end mark, make the snapshot durable under its final name, and return it.
+
+        Raises:
+            OSError: If the file cannot be written.
+            LogError: If two newer snapshots were completed in the meantime.
+        """
         with self._or_nothing():
             self._aside.append(self._encoder.end())
             self._aside.finish()
@@ -367,9 +407,10 @@ class SnapshotWriter(_Unfinished):
 
 
 class IncomingFile(_Unfinished):
-    """Takes in the file of a snapshot from a leader, in order.
+    """Receives a snapshot file from the leader, in sequential chunks.
 
-    Whatever it raises but for a wrong offset, it has ended, the file aside is gone and no snapshot was touched.
+    Any error except a wrong offset aborts the transfer, deletes the temporary file, and leaves existing snapshots
+    unchanged.
     """
 
     def __init__(self, snapshots: Snapshots, index: int, term: int, size: int, aside: "Aside") -> None:
@@ -380,14 +421,17 @@ class IncomingFile(_Unfinished):
 
     @property
     def offset(self) -> int:
-        """The number of bytes that have come, which is where the next must begin."""
+        """The number of bytes received so far, which is the offset at which the next chunk must start."""
         return self._aside.size
 
     def write(self, offset: int, data: bytes) -> int:
-        """Add what was sent from `offset` on; returns the next offset.
+        """Append a received chunk that starts at `offset`, and return the offset of the next chunk.
 
-        Raises: ProtocolError if that is not where the last ended, which changes nothing, or if it is more than was
-        announced; OSError; LogError once it has ended.
+        Raises:
+            ProtocolError: If `offset` is not the expected offset (the transfer can continue), or the data exceeds the
+                announced size.
+            OSError: If the file cannot be written.
+            LogError: If the transfer has already been finished or aborted.
         """
         self._require_going()
         if offset != self.offset:
@@ -399,10 +443,12 @@ class IncomingFile(_Unfinished):
         return self.offset
 
     def finish(self) -> SnapshotFile:
-        """Verify all of it and make it durable under its name.
+        """Verify the received snapshot, make it durable under its final name, and return it.
 
-        Raises: ProtocolError if it is not sound or not what was announced; OSError; LogError if newer ones were
-        completed meanwhile, or it has ended.
+        Raises:
+            ProtocolError: If the file is incomplete or corrupt, or does not match the announced index and term.
+            OSError: If the file cannot be written.
+            LogError: If two newer snapshots were completed in the meantime, or the transfer has already ended.
         """
         with self._or_nothing():
             if self.offset != self.size:
@@ -415,10 +461,10 @@ class IncomingFile(_Unfinished):
 
 
 class Aside:
-    """A file that is written from its start to its end under a name that no opening believes in.
+    """A file that is written sequentially under a temporary name, which recovery ignores.
 
     Args:
-        require_room: raises OSError when the disk has none for so many bytes more.
+        require_free_space: A function that raises OSError if the disk cannot take the given number of additional bytes.
     """
 
     def __init__(self, disk: Disk, path: str, require_room: Callable[[int], None] = lambda _size: None) -> None:
@@ -443,14 +489,14 @@ class Aside:
             self._synced = self.size
 
     def finish(self) -> None:
-        """Make what was written durable, and close it."""
+        """Sync and close the file."""
         check(self._file is not None, "a file aside has something to be finished", self.path)
         if self._file is not None:
             self._file.sync()
             self._close()
 
     def remove(self) -> None:
-        """Close and remove it, if it is there."""
+        """Close the file, and delete it if it exists."""
         self._close()
         if self._disk.exists(self.path):
             self._disk.remove(self.path)
@@ -462,11 +508,14 @@ class Aside:
 
 
 class BackupFile:
-    """Becomes the backup at `path`, a new file unless `force`. Written aside, too, so one with this name is whole.
+    """Writes a backup under a temporary name and then renames it to `path`, so that a file at `path` is complete.
 
-    Used on one thread at a time. Source: protocol §8.7.
+    Use it on one thread at a time.
 
-    Raises: ConfigurationError if there is such a file, or no directory for it.
+    Source: protocol §8.7.
+
+    Raises:
+        ConfigurationError: If `path` already exists and `force` is false, or its parent directory does not exist.
     """
 
     def __init__(self, disk: Disk, path: str, *, force: bool) -> None:
@@ -479,17 +528,24 @@ class BackupFile:
 
     @property
     def size(self) -> int:
-        """The bytes written so far."""
+        """The number of bytes written so far."""
         return self._aside.size
 
     def append(self, data: bytes) -> None:
-        """Write after what was written. Raises: OSError."""
+        """Append `data` to the backup.
+
+        Raises:
+            OSError: If the file cannot be written.
+        """
         self._aside.append(data)
 
     def finish(self, index: int) -> SnapshotFile:
-        """Verify the whole, which must be of this index, and give it its name, durably.
+        """Verify the whole backup, and durably rename it to its final path.
 
-        Raises: CorruptionError; ConfigurationError if there is such a file by now; OSError.
+        Raises:
+            CorruptionError: If the file is corrupt, or its last index is not `index`.
+            ConfigurationError: If a file has appeared at the final path in the meantime.
+            OSError: If the file cannot be synced or renamed.
         """
         self._aside.finish()
         file = open_snapshot(self._disk, self._aside.path)
@@ -502,7 +558,7 @@ class BackupFile:
         return SnapshotFile(self._disk, self.path, file.header, file.size)
 
     def remove(self) -> None:
-        """Leave nothing of it; harmless when it was finished."""
+        """Delete the temporary file. This does nothing if the backup has been finished."""
         self._aside.remove()
 
     def _require_free(self) -> None:
