@@ -1,7 +1,7 @@
-"""The candidate: it first asks whether it would win (the poll), and then for votes.
+"""The candidate role, which runs a pre-vote and then an election.
 
-The poll changes nothing at any member, so a member that was cut off does not raise terms when it returns. Vote requests
-leave only once the candidate's own vote is durable.
+A pre-vote changes no member's term or vote, so a member that was partitioned does not raise terms when it rejoins. Vote
+requests are sent only after the candidate's own vote is durable.
 
 Source: Raft dissertation §3.4, §9.6; protocol §3.1.
 """
@@ -22,29 +22,40 @@ if TYPE_CHECKING:
 
 
 class Candidate(Struct, kw_only=True):
-    """Grants are counted by member, so a repeated answer counts once."""
+    """The state of a candidate during one pre-vote or election.
+
+    Attributes:
+        is_pre_vote: Whether this is the pre-vote, rather than the election that follows it.
+        is_leadership_transfer: Whether the previous leader requested this election.
+        granted: The members that granted the request. It is a set, so that a duplicate response counts once.
+        refused: The members that refused their vote.
+        is_lost: Whether this election can no longer be won.
+    """
 
     name: str = "candidate"
     deadline_ms: int
     polling: bool
-    transfer: bool = False  # the leader asked for it
+    transfer: bool = False
     granted: set[str] = set()
     refused: set[str] = set()
-    is_lost: bool = False  # this election can no longer be won
+    is_lost: bool = False
 
 
 def poll(raft: Raft) -> None:
-    """Ask everyone whether an election in the next term would be won."""
+    """Start a pre-vote: ask every voter whether it would vote for this member in the next term."""
     role = Candidate(deadline_ms=raft.now + raft.election_timeout(), polling=True, granted={raft.member_id})
     raft.become(role)
     for member in raft.electors:
         ask(raft, role, member)
-    if has_majority(raft, role):  # the only voter there is
+    if has_majority(raft, role):  # this member is the only voter
         elect(raft)
 
 
 def elect(raft: Raft, *, transfer: bool = False) -> None:
-    """Campaign: the next term, a vote for oneself, and once that is durable the requests."""
+    """Start an election by incrementing the term and voting for this member.
+
+    `on_persisted` sends the vote requests once that vote is durable.
+    """
     raft.campaign()
     if transfer:
         raft.asked_term = raft.term
@@ -53,7 +64,7 @@ def elect(raft: Raft, *, transfer: bool = False) -> None:
 
 
 def ask(raft: Raft, role: Candidate, member: str) -> None:
-    """Ask one member: in a poll for its opinion, otherwise for its vote."""
+    """Send `member` a pre-vote request or a vote request, depending on the candidate's phase."""
     last_index = raft.log.last_index
     last_term = raft.log.last_term
     if role.polling:
@@ -64,30 +75,33 @@ def ask(raft: Raft, role: Candidate, member: str) -> None:
 
 
 def on_reachable(raft: Raft, role: Candidate, member: str) -> None:
-    """A new link: ask again, because the request may be lost."""
+    """Resend the request to a voter that has reconnected, because the first request may have been lost."""
     if member in raft.electors and (role.polling or raft.vote_is_durable):
         ask(raft, role, member)
 
 
 def on_deadline(raft: Raft, role: Candidate) -> None:
-    """Not decided in time: poll again, so that a member that no other hears does not raise terms.
+    """Start a new pre-vote when the current pre-vote or election times out.
 
-    While this member's own disk writes its vote, the election waits. Another one would queue behind it, and with a disk
-    slower than the timeout no member would ever lead.
+    Returning to the pre-vote keeps a partitioned member from raising its term again and again.
     """
     if raft.now < raft.excused_until:
-        role.deadline_ms = raft.excused_until  # answers may wait to be read
+        # This process has stalled, so responses may still be waiting to be read.
+        role.deadline_ms = raft.excused_until
     elif not role.polling and not raft.vote_is_durable:
+        # This member's own vote is still being written. The vote of a new election would queue behind it, and with a
+        # disk slower than the election timeout, no member would ever become leader.
         raft.await_outcome()
     else:
         poll(raft)
 
 
 def on_persisted(raft: Raft, role: Candidate) -> None:
-    """The candidate's own vote is durable: it counts, and the others may be asked."""
+    """Count the candidate's own vote now that it is durable, and send the vote requests."""
     if role.polling or raft.persisted_vote != raft.member_id:
         return
-    raft.await_outcome()  # the others are still to answer, however long this has taken
+    # Give the voters a full timeout to respond, however long the write took.
+    raft.await_outcome()
     role.granted.add(raft.member_id)
     for member in raft.electors:
         ask(raft, role, member)
@@ -114,9 +128,10 @@ def on_vote_response(raft: Raft, role: Candidate, member: str, response: VoteRes
 
 
 def give_up(raft: Raft, role: Candidate) -> None:
-    """Poll again soon if too many have refused or are dead: after a split vote, no member leads this term.
+    """Schedule an early pre-vote if so many voters have refused or are dead that a quorum is impossible.
 
-    If another has won after all, its first message comes within a heartbeat.
+    After a split vote, no member leads this term, so there is no reason to wait for the full timeout. If another
+    candidate has won after all, its first message arrives within one heartbeat interval.
     """
     if not role.is_lost and len(raft.voters) - len(role.refused | raft.dead) < majority(len(raft.voters)):
         role.is_lost = True
@@ -125,18 +140,24 @@ def give_up(raft: Raft, role: Candidate) -> None:
 
 
 def win(raft: Raft, role: Candidate) -> None:
-    """Lead once a majority has voted, and the candidate's own vote is durable, even if it does not count."""
+    """Become leader if a quorum has voted for this candidate and its own vote is durable.
+
+    The candidate's own vote must be durable even if it does not count towards the quorum.
+    """
     if raft.member_id in role.granted and has_majority(raft, role):
         leader.lead(raft)
 
 
 def has_majority(raft: Raft, role: Candidate) -> bool:
-    """Whether enough voters have granted what was asked; a candidate that is leaving does not count itself."""
+    """Return whether a quorum of the voters has granted the pre-vote or vote.
+
+    A candidate that is being removed from the voters does not count itself.
+    """
     return sum(voter in role.granted for voter in raft.voters) >= majority(len(raft.voters))
 
 
 def on_append(raft: Raft, role: Candidate, member: str, request: Append) -> None:
-    """Another member leads this term: follow."""
+    """Become a follower of the sender and handle its append, or reject the append if its term is stale."""
     if request.term < raft.term:
         raft.send(member, follower.response(raft, request.round, hint_index=raft.log.last_index))
         return
@@ -146,7 +167,10 @@ def on_append(raft: Raft, role: Candidate, member: str, request: Append) -> None
 
 
 def on_install(raft: Raft, role: Candidate, member: str, request: Install) -> None:
-    """Treat it as an append; it comes again."""
+    """Become a follower of the leader that sent a snapshot chunk, or reject the chunk if its term is stale.
+
+    The chunk itself is dropped. The leader will send it again.
+    """
     if request.term < raft.term:
         snapshot_transfer.refuse(raft, member, request)
     else:
@@ -155,12 +179,15 @@ def on_install(raft: Raft, role: Candidate, member: str, request: Install) -> No
 
 
 def on_unreachable(raft: Raft, role: Candidate, member: str) -> None:
-    """Ask the member again over the next link: it may be put back to a time before its vote, and forget that."""
+    """Discard the vote of a member whose connection broke, so that it must be granted again after reconnecting.
+
+    The member may restart from a rolled-back data directory that does not contain the vote.
+    """
     role.granted.discard(member)
 
 
 def finish(raft: Raft, role: Candidate) -> None:
-    """Nothing is coalesced."""
+    """Do nothing: a candidate defers no work to the end of a step."""
 
 
 HANDLERS = {

@@ -1,40 +1,44 @@
-"""The settings of consensus."""
+"""Timeouts and size limits of the Raft core."""
 
 from dataclasses import dataclass, field
 
 from copycat.errors import ConfigurationError
 
 NEVER = 1 << 62
-"""Later than any time, term or index."""
+"""A sentinel that is greater than any real time, term or index."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RaftConfig:
-    """The timing of Raft. Times are in ms, sizes in bytes. Raises ConfigurationError when the times contradict each
-    other.
+    """Timeouts and size limits for elections and log replication.
+
+    Times are in milliseconds, and sizes are in bytes.
 
     Attributes:
-        election_timeout_ms: time without a leader until an election begins; the same for all members, and at least five
-            times the round trip between them. A follower campaigns after a random 1 to 2 times this; a leader that
-            hears no majority for this long steps down. If it is too small for the network or the disk, there are
-            needless elections.
-        heartbeat_ms: time between messages of an idle leader. 0: a fifth of the election timeout, or less for a short
-            lease.
-        lease_ms: the promise asked of followers while clients read by lease: for so long they elect no other member,
-            even if the leader is dead. More than two heartbeats and less than the election timeout; 0: half of it, or
-            more.
-        notice_ms: how long a leader that has just committed waits for blocks to send the commit index with, unless a
-            client elsewhere waits for it. 0: it does not wait; then each commit costs one more frame, and one more turn
-            of every follower.
-        inflight_bytes_max: what may be on the way to one member before its answers come back; less where a link is too
-            slow for it, because heartbeats use the same link.
-        append_bytes_max: the most one append carries; a larger block still goes alone.
-        install_bytes_max: the most one piece of a snapshot carries. Large enough for the disk, small enough to leave
-            room for heartbeats on a slow link.
-        transit_ms: how long blocks that were sent to a member may delay the next message, as far as blocks can be
-            split.
-        freshness_ms: the greatest age of a follower's knowledge of the commit index when it answers a SERIALIZABLE
-            read.
+        election_timeout_ms: Time without a leader before an election starts. Use the same value on all members, and at
+            least five times the round-trip time between them. A follower campaigns after a random 1 to 2 times this
+            value. A leader steps down if no majority responds for this long. A value that is too small for the network
+            or the disk causes needless elections.
+        heartbeat_ms: Time between the heartbeats of an idle leader. 0 means a fifth of the election timeout, or less if
+            the lease is short.
+        lease_ms: Duration of the leader lease, during which followers elect no other member, even if the leader is
+            dead. The leader requests it only while clients use lease reads. It must be more than two heartbeats and
+            less than the election timeout. 0 means half of the election timeout, or more if the heartbeat is long.
+        notice_ms: How long a leader waits for new entries to send along with a new commit index, unless a client of
+            another member is waiting for that commit. With 0, the leader does not wait, and each commit costs one more
+            frame and one more event-loop iteration on every follower.
+        inflight_bytes_max: Maximum number of unacknowledged bytes in flight to one member. The leader uses a lower
+            limit on a slow link, because heartbeats share the link.
+        append_bytes_max: Maximum size of the entries in one append message. A larger block is still sent, in a message
+            of its own.
+        install_bytes_max: Maximum size of one chunk of a snapshot transfer. It should be large enough for efficient
+            disk writes, and small enough not to delay heartbeats on a slow link.
+        transit_ms: How long the blocks in flight to a member may delay the next message. A single large block can
+            exceed this, because blocks are not split.
+        freshness_ms: Maximum age of the commit index with which a follower may serve a SERIALIZABLE read.
+
+    Raises:
+        ConfigurationError: If a value is out of range, or the times contradict each other.
     """
 
     election_timeout_ms: int = 500

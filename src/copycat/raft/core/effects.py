@@ -1,4 +1,7 @@
-"""Everything that the core asks for, in the order in which it is to be done."""
+"""Effects: the actions that the Raft core asks the driver to perform.
+
+The driver must perform the effects in the order in which `Raft.step` returns them.
+"""
 
 from collections.abc import Sequence
 
@@ -9,7 +12,10 @@ from copycat.raft.protocol.messages import BlockHead, Message, SnapshotId
 
 
 class Store(Struct, kw_only=True):
-    """Append this leader's own proposal to the log: readable at once, durable when `Flushed` says so."""
+    """Append a block that this leader has proposed to the log.
+
+    The block must be readable immediately. It counts as durable once the driver reports `Flushed`.
+    """
 
     first_index: int
     count: int
@@ -22,24 +28,34 @@ class Store(Struct, kw_only=True):
 
 
 class StoreReceived(Struct):
-    """Append these blocks of a received append, exactly as they came."""
+    """Append blocks received from the leader to the log, unchanged."""
 
     blocks: Sequence[BlockHead]
 
 
 class Truncate(Struct):
-    """Drop everything after `index`: it conflicts with a leader's log. Never below the commit index."""
+    """Delete all log entries after `index`, because they conflict with the leader's log.
+
+    `index` is never below the commit index.
+    """
 
     index: int
 
 
 class ClearFault(Struct):
-    """The log is refilled: durably remove the mark that it was faulty or outdated, then report `FaultCleared`."""
+    """Durably remove the marker that flags the log as damaged or rolled back, then report `FaultCleared`.
+
+    A recovering member requests this once it has caught up with the leader.
+    """
 
 
 class Persist(Struct):
-    """Make term and vote durable, then report `Persisted`; and `lease_ms`, the longest promise that is under way, if it
-    is longer than this member's own setting, else 0."""
+    """Write the term, the vote and the vote lockout durably, then report `Persisted`.
+
+    Attributes:
+        lease_ms: The duration of the longest active vote lockout if it exceeds this member's own `RaftConfig.lease_ms`,
+            otherwise 0.
+    """
 
     term: int
     vote: str
@@ -47,14 +63,18 @@ class Persist(Struct):
 
 
 class Send(Struct):
-    """Send a message to a member; it may be lost."""
+    """Send a message to a member. Delivery is not guaranteed."""
 
     member: str
     message: Message
 
 
 class Replicate(Struct, kw_only=True):
-    """Send a member the blocks from `first_index` to `last_index`; none when first > last: a heartbeat."""
+    """Send a member an `Append` with the blocks from `first_index` to `last_index`.
+
+    If `first_index` is greater than `last_index`, the append has no blocks and is a heartbeat. `log_index` is the last
+    index of the leader's log. The other fields are those of `Append`.
+    """
 
     member: str
     term: int
@@ -74,8 +94,10 @@ class Replicate(Struct, kw_only=True):
 
 
 class SendSnapshot(Struct, kw_only=True):
-    """Send a member `length` bytes of a snapshot's file from `offset` on, in an `Install`; none: ask how much has
-    arrived."""
+    """Send a member an `Install` message with `length` bytes of a snapshot file, starting at `offset`.
+
+    A `length` of 0 asks the member how many bytes it has received.
+    """
 
     member: str
     term: int
@@ -86,9 +108,10 @@ class SendSnapshot(Struct, kw_only=True):
 
 
 class StoreChunk(Struct):
-    """Store a piece of a leader's snapshot, then report `ChunkStored`. After the last one, verify the whole, make it
-    durable as this member's own snapshot, prepare to continue from it, and report `SnapshotReceived`; or
-    `SnapshotSpoiled` if that fails.
+    """Store a chunk of the leader's snapshot, then report `ChunkStored`.
+
+    After the last chunk, verify the snapshot, store it durably as this member's own snapshot, load its state, and
+    report `SnapshotReceived`. If any of that fails, report `SnapshotReceiveFailed`.
     """
 
     snapshot: SnapshotId
@@ -97,59 +120,64 @@ class StoreChunk(Struct):
 
 
 class InstallSnapshot(Struct):
-    """Continue from this snapshot, which was received: its state replaces the present one, and the log begins after
-    it."""
+    """Replace the state machine's state with a received snapshot, and restart the log after the snapshot's index."""
 
     snapshot: SnapshotId
-    state: object  # as it came with `SnapshotReceived`
+    state: object  # the `state` of the `SnapshotReceived` event
 
 
 class Discard(Struct):
-    """Entries up to `index` are not needed any more: a snapshot covers them and they are applied."""
+    """Compact the log: discard the entries up to `index`, which are applied and covered by a snapshot."""
 
     index: int
 
 
 class Committed(Struct):
-    """Everything up to `index` is committed: apply it, then report `Applied`."""
+    """Apply the entries up to `index`, which are now committed, then report `Applied`."""
 
     index: int
 
 
 class MembershipChanged(Struct):
-    """Another list of members is in force here: one was appended, or withdrawn. It is certain once it is committed."""
+    """A notification that the active configuration changed, because an entry was appended or truncated.
+
+    The new configuration can still be reverted until its entry is committed.
+    """
 
     membership: Membership
 
 
 class ChangeRefused(Struct):
-    """This change of members was not appended, because of `reason`."""
+    """A notification that a proposed membership change was refused, and so was not appended to the log."""
 
     body: bytes
     reason: str
 
 
 class ReadReady(Struct):
-    """Leadership was confirmed after these reads arrived: evaluate once applied up to `index`."""
+    """Serve these linearizable reads once the log is applied up to `index`, their read index.
+
+    A quorum has confirmed this member's leadership since the reads arrived.
+    """
 
     tokens: list[object]
     index: int
 
 
 class ReadRefused(Struct):
-    """These reads cannot be answered here: try the new leader."""
+    """A notification that this member cannot serve these reads. They should be retried at the new leader."""
 
     tokens: list[object]
 
 
 class ProposalRefused(Struct):
-    """These proposals were never appended."""
+    """A notification that these proposals were refused, and so were not appended to the log."""
 
     bodies: list[bytes]
 
 
 class RoleChanged(Struct, kw_only=True):
-    """The member's role, term or known leader changed."""
+    """A notification that this member's role, term or known leader has changed."""
 
     role: str
     term: int

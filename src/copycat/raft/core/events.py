@@ -1,4 +1,4 @@
-"""Everything that can happen to the core."""
+"""Events: the inputs that the driver passes to `Raft.step`."""
 
 from msgspec import Struct
 
@@ -7,41 +7,51 @@ from copycat.raft.protocol.messages import Message, SnapshotId
 
 
 class Received(Struct):
-    """A message from a member, over a connection whose handshake named it."""
+    """A message has arrived from `member`, as identified by the handshake of the connection."""
 
     member: str
     message: Message
 
 
 class Proposed(Struct, kw_only=True):
-    """The items of a turn, which take `count` indices. Only a leader whose first entry is applied accepts them."""
+    """A request to append a block that occupies `count` log indices.
+
+    The block holds the items collected during one event-loop iteration. Only a leader that has applied the first entry
+    of its term accepts it.
+    """
 
     count: int
-    body: bytes  # opaque here but for its checksum; comes back in `Store`
+    body: bytes  # the core only checksums it, and returns it in `Store`
 
 
 class ChangeProposed(Struct):
-    """The next list of members. Refused unless this member leads, has applied an entry of its own term, and no other
-    change is under way."""
+    """A request to change the cluster membership to the configuration encoded in `body`.
+
+    It is refused unless this member is the leader, has applied an entry of its own term, and has no other change in
+    progress.
+    """
 
     body: bytes
 
 
 class TransferRequested(Struct):
-    """Let `member` lead; None: the most suitable one. Does nothing unless this member leads."""
+    """A request for a leadership transfer to `member`, or to the most up-to-date voter if `member` is None.
+
+    It is ignored unless this member is the leader.
+    """
 
     member: str | None
 
 
 class Flushed(Struct):
-    """The log is durable up to `index`, whose block had `term` when the flush began."""
+    """The log is now durable up to `index`. `term` is the term that this entry had when the flush started."""
 
     index: int
     term: int
 
 
 class Persisted(Struct):
-    """Term, vote and promise are durable."""
+    """The term, the vote and the vote lockout of a `Persist` effect are now durable."""
 
     term: int
     vote: str
@@ -49,18 +59,23 @@ class Persisted(Struct):
 
 
 class FaultCleared(Struct):
-    """The log is complete again, and its mark on disk is removed."""
+    """The on-disk marker that flagged the log as damaged or rolled back has been removed."""
 
 
 class Outdated(Struct):
-    """This member's data turned out to be older than what it has acknowledged, in `term` at least. It has no vote until
-    a leader has refilled it."""
+    """This member's data directory was rolled back: it lacks entries or a vote that the member had acknowledged.
+
+    The member must not vote until it has caught up with a leader.
+
+    Attributes:
+        term: A term that the member is known to have reached before the rollback.
+    """
 
     term: int
 
 
 class LogAnnounced(Struct):
-    """A member that could be elected has said in its hello where its log ends."""
+    """An electable peer has reported the term and index of its last log entry in its handshake."""
 
     member: str
     last_term: int
@@ -68,7 +83,10 @@ class LogAnnounced(Struct):
 
 
 class RoomChanged(Struct):
-    """Whether this member's disk has room for a leader's entries. Until the first such event, it has."""
+    """This member's disk has become full, or has free space for new entries again.
+
+    Until the first such event, the core assumes that there is space.
+    """
 
     has_room: bool
 
@@ -80,27 +98,35 @@ class Applied(Struct):
 
 
 class CommitAwaited(Struct):
-    """Clients of other members wait for something committed, such as events: tell the members at once."""
+    """A request to send the commit index to the followers immediately.
+
+    Clients of other members are waiting for the outcome of a committed entry, such as the events that it publishes.
+    """
 
 
 class SnapshotTaken(Struct):
-    """This member has a snapshot of its own, durably: the log up to `discard_index` may go, and laggards get this."""
+    """This member has durably stored a snapshot of its own state.
+
+    The log up to `discard_index` may be discarded, and lagging followers will be sent this snapshot.
+    """
 
     snapshot: SnapshotId
     discard_index: int
 
 
 class ChunkStored(Struct):
-    """The report that so many bytes of a leader's snapshot are stored."""
+    """The first `offset` bytes of a snapshot that the leader is sending have been stored."""
 
     snapshot: SnapshotId
     offset: int
 
 
 class SnapshotReceived(Struct):
-    """A leader's snapshot is whole, sound and durable. `state`, opaque here, is what this member could continue from.
+    """A snapshot from the leader has been fully received, verified and stored durably.
 
-    `membership`: who took part as of the snapshot.
+    Attributes:
+        membership: The cluster configuration at the snapshot's index.
+        state: The state loaded from the snapshot. It is opaque to the core, which returns it in `InstallSnapshot`.
     """
 
     snapshot: SnapshotId
@@ -109,42 +135,53 @@ class SnapshotReceived(Struct):
 
 
 class SnapshotLost(Struct):
-    """This member's own snapshot cannot be sent: its file is gone or has rotted."""
+    """This member's own snapshot cannot be sent, because its file is missing or corrupt."""
 
     snapshot: SnapshotId
 
 
 class SnapshotSpoiled(Struct):
-    """A leader's snapshot cannot be used: it was damaged, or the disk had no space for it."""
+    """A snapshot from the leader cannot be used, because it is corrupt or the disk had no space for it."""
 
     snapshot: SnapshotId
 
 
 class ReadRequested(Struct):
-    """Linearizable reads wait under `token`; answered by `ReadReady` or `ReadRefused`, once."""
+    """A request for a read index, on behalf of the linearizable reads that `token` identifies.
+
+    The core responds exactly once, with `ReadReady` or `ReadRefused`.
+    """
 
     token: object
 
 
 class LeaseWanted(Struct):
-    """Clients read by lease. Repeated now and then while they do."""
+    """Clients are using lease reads, so the leader should maintain a leader lease.
+
+    The driver repeats this event periodically while lease reads continue.
+    """
 
 
 class Unreachable(Struct):
-    """The link to a member broke. `refused`: a redial was refused too, so no process listens there (protocol §3.3)."""
+    """The connection to a member has broken.
+
+    Attributes:
+        refused: Whether an attempt to reconnect was refused, which shows that no process is listening at the member's
+            address (protocol §3.3).
+    """
 
     member: str
     refused: bool
 
 
 class SignOfLife(Struct):
-    """Part of something large that a member says has arrived, and more is on its way (protocol §3.9)."""
+    """Part of a large message from a member has arrived, which shows that the member is alive (protocol §3.9)."""
 
     member: str
 
 
 class Reachable(Struct):
-    """The link to a member stands."""
+    """A connection to a member has been established."""
 
     member: str
 

@@ -1,11 +1,12 @@
-"""Members whose disks have no space for entries: they keep following, and store nothing until there is some.
+"""Handling of members whose disks are full: they keep following the leader, but store no new entries.
 
-Such a member acknowledges what it has and answers rounds, so leases and reads can rely on it. It ignores entries that
-it cannot store. It does not refuse them, because the leader would send them again at once. So the leader sends as much
-as may be under way, and then only heartbeats. Once there is space, the member refuses the next append that leaves a
-gap, as usual, and the leader continues from there.
+Such a member still acknowledges its existing entries and responds to heartbeats, so it counts towards leases and reads.
+It silently drops entries that it cannot store. If it rejected them, the leader would resend them immediately. Instead,
+the leader fills its in-flight window and then sends only heartbeats. Once there is space again, the member rejects the
+next append that would leave a gap, as usual, and the leader resumes from there.
 
-The hint of an accepting answer tells the leader. Leaders of releases that do not know this hint behave in the same way.
+The member reports the full disk in the `hint_index` of a successful `AppendResponse`. Leaders of releases that do not
+understand this hint replicate in the same way.
 
 Source: protocol §1.9; reliability §4 "Full disk".
 """
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
     from copycat.raft.protocol.messages import Append, AppendResponse
 
 
-# -- the member --------------------------------------------------------------------------------------------------------
+# -- follower side -----------------------------------------------------------------------------------------------------
 
 
 def is_full(raft: Raft) -> bool:
@@ -33,21 +34,23 @@ def is_full(raft: Raft) -> bool:
 
 
 def passes_over(raft: Raft, role: Follower, request: Append) -> bool:
-    """Whether this append follows entries that were not stored: the log here agrees with the leader's, and ends before
-    it."""
+    """Return whether `request` continues after entries that this member dropped because its disk is full.
+
+    In that case the local log matches the leader's log, but ends before the append's previous index.
+    """
     return is_full(raft) and request.previous_index > raft.log.last_index == role.verified_index
 
 
 def hint(raft: Raft) -> int:
-    """The hint of an accepting answer: the index from which nothing is stored; 0 if all is."""
+    """Return the `hint_index` for a successful response: the first unstored index if the disk is full, otherwise 0."""
     return raft.log.last_index + 1 if is_full(raft) else 0
 
 
-# -- the leader --------------------------------------------------------------------------------------------------------
+# -- leader side -------------------------------------------------------------------------------------------------------
 
 
 def note(raft: Raft, member: str, response: AppendResponse) -> None:
-    """Remember what a member says about its space, in an accepting answer."""
+    """Record whether a follower's disk is full, from the `hint_index` of its successful append response."""
     if response.hint_index:
         raft.full.add(member)
     else:
@@ -55,7 +58,7 @@ def note(raft: Raft, member: str, response: AppendResponse) -> None:
 
 
 def lacking(raft: Raft, role: Leader) -> tuple[list[str], bool]:
-    """The other members that store nothing, and whether the leader can commit nothing because of that."""
+    """Return the followers that cannot store entries, and whether they keep the leader from reaching a quorum."""
     names = [name for name, progress in role.members.items() if name in raft.full or _gets_nowhere(progress)]
     if not names:
         return names, False
@@ -65,5 +68,5 @@ def lacking(raft: Raft, role: Leader) -> tuple[list[str], bool]:
 
 
 def _gets_nowhere(progress: Progress) -> bool:
-    """Whether a member needs a snapshot, and has failed again and again to store one."""
+    """Return whether a follower needs a snapshot and has repeatedly failed to store it."""
     return progress.transfer is not None and progress.transfer.tries >= TRIES

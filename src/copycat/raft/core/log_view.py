@@ -1,7 +1,7 @@
-"""The core's view of the log: the position, term, chain and size of each block, never its bytes.
+"""The core's view of the log: the index, term, checksum chain and size of each block, without its contents.
 
-Four flat arrays and a bisect: a log of millions of blocks costs no objects that the garbage collector would visit
-(docs/decisions/0007-the-block-is-the-unit.md).
+The metadata is stored in four flat arrays and searched by bisection, so a log of millions of blocks creates no objects
+for the garbage collector to visit (docs/decisions/0007-the-block-is-the-unit.md).
 """
 
 from array import array
@@ -11,9 +11,13 @@ from copycat.errors import InvariantError, broken, check
 
 
 class LogView:
-    """Blocks in order, contiguous from `base_index + 1`. Position 0 is before the first entry: term 0, chain 0.
+    """The metadata of the log's blocks, which are contiguous from `base_index + 1` to `last_index`.
 
-    The base is the last entry that a snapshot stands for; its term and chain are kept, so that an append may follow it.
+    A block is a batch of consecutive entries of one term. Its *chain* is the running CRC-32 of all block bodies up to
+    and including its own.
+
+    The *base* is the last entry that was compacted into a snapshot. Its term and chain are retained for the consistency
+    check of the append that follows it. Index 0 precedes the first entry, and has term 0 and chain 0.
     """
 
     __slots__ = ("_chains", "_firsts", "_sizes", "_terms", "base_chain", "base_index", "base_term", "last_index")
@@ -37,7 +41,7 @@ class LogView:
         return self._chains[-1] if self._chains else self.base_chain
 
     def append(self, first_index: int, count: int, term: int, chain: int, size: int) -> None:
-        """Add the next block. It must begin right after the last and its term may not fall."""
+        """Add a block, which must start at `last_index + 1` and must not have a lower term than the last block."""
         if first_index != self.last_index + 1:
             raise broken("a block must follow the last", first_index, self.last_index)
         if count <= 0:
@@ -51,7 +55,7 @@ class LogView:
         self.last_index = first_index + count - 1
 
     def truncate_after(self, index: int) -> None:
-        """Drop the blocks after `index`, which must end a block."""
+        """Drop the blocks after `index`, which must be the last index of a block."""
         keep = bisect_right(self._firsts, index)
         check(self.boundary_at_or_below(index) == index, "truncation must fall between blocks", index)
         for column in (self._firsts, self._terms, self._chains, self._sizes):
@@ -59,7 +63,7 @@ class LogView:
         self.last_index = index
 
     def discard_to(self, index: int) -> None:
-        """Forget the blocks up to `index`, which must end one: it is the base from now on."""
+        """Drop the blocks up to `index`, which must be the last index of a block and becomes the new base."""
         term = self.term_at(index)
         chain = self.chain_at(index)
         if term is None or chain is None:
@@ -72,7 +76,7 @@ class LogView:
         self.base_chain = chain
 
     def reset(self, index: int, term: int, chain: int) -> None:
-        """Forget every block: the log begins after `index`, the last entry of a snapshot."""
+        """Drop all blocks, and restart the log after `index`, the last entry covered by a snapshot."""
         for column in (self._firsts, self._terms, self._chains, self._sizes):
             del column[:]
         self.base_index = index
@@ -81,7 +85,7 @@ class LogView:
         self.last_index = index
 
     def term_at(self, index: int) -> int | None:
-        """The term of the entry at `index`; None when the log does not hold it."""
+        """Return the term of the entry at `index`, or None if the log does not contain that entry."""
         if index == self.last_index:
             return self.last_term
         if index == self.base_index:
@@ -91,16 +95,16 @@ class LogView:
         return self._terms[bisect_right(self._firsts, index) - 1]
 
     def chain_at(self, index: int) -> int | None:
-        """The chain after the block that ends at `index`; None when no block ends there."""
+        """Return the running checksum after the block that ends at `index`, or None if no block ends there."""
         if index == self.base_index:
             return self.base_chain
         block = bisect_right(self._firsts, index) - 1
         return self._chains[block] if block >= 0 and self._end(block) == index else None
 
     def boundary_at(self, index: int) -> tuple[int, int] | None:
-        """The term of the block that ends at `index`, and the chain after it; None when no block ends there."""
+        """Return the term and running checksum of the block that ends at `index`, or None if no block ends there."""
         firsts = self._firsts
-        if index == self.last_index and firsts:  # as nearly always
+        if index == self.last_index and firsts:  # fast path for the common case
             return self._terms[-1], self._chains[-1]
         if index == self.base_index:
             return self.base_term, self.base_chain
@@ -109,7 +113,7 @@ class LogView:
         return (self._terms[block], self._chains[block]) if block >= 0 and end == index else None
 
     def boundary_at_or_below(self, index: int) -> int:
-        """The highest index at or below `index` that ends a block, or the base."""
+        """Return the highest index at or below `index` at which a block ends, or `base_index` if there is none."""
         if index >= self.last_index:
             return self.last_index
         block = bisect_right(self._firsts, index) - 1
@@ -118,17 +122,23 @@ class LogView:
         return index if self._end(block) == index else self._firsts[block] - 1
 
     def before_term_of(self, index: int) -> int:
-        """The end of the last block before the first entry of the term that `index` has: the backtracking hint."""
+        """Return the index just before the first entry that has the same term as the entry at `index`.
+
+        A follower sends this as a hint, so that the leader can skip a whole conflicting term when it backtracks.
+        """
         check(self.base_index <= index <= self.last_index, "no term at an index outside the log", index)
         if index == self.base_index:
             return index
         return self._firsts[bisect_left(self._terms, self._terms[bisect_right(self._firsts, index) - 1])] - 1
 
     def run(self, first_index: int, size_max: int) -> tuple[int, int]:
-        """The last index and the bytes of a run of whole blocks from `first_index`, one block at least."""
+        """Return the last index and total size of the blocks from `first_index` on that fit in `size_max` bytes.
+
+        The first block is always included, even if it is larger than `size_max`.
+        """
         firsts = self._firsts
         sizes = self._sizes
-        if firsts and firsts[-1] == first_index:  # as nearly always
+        if firsts and firsts[-1] == first_index:  # fast path for the common case
             return self.last_index, sizes[-1]
         block = bisect_right(firsts, first_index) - 1
         if block < 0 or firsts[block] != first_index:
@@ -141,7 +151,7 @@ class LogView:
         return firsts[block] - 1 if block < len(firsts) else self.last_index, size
 
     def size_after(self, index: int, least: int = 0) -> int:
-        """The bytes of the blocks that begin after `index`, of which each counts for `least` at least."""
+        """Return the total size of the blocks that start after `index`, counting each as at least `block_bytes_min`."""
         return sum(max(size, least) for size in self._sizes[bisect_right(self._firsts, index) :])
 
     def _end(self, block: int) -> int:

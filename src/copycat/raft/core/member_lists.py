@@ -1,7 +1,8 @@
-"""The lists of members, and what a majority of the voters agrees on.
+"""Cluster configurations and quorum arithmetic.
 
-A list of members is an entry of the log, in force as soon as it is appended. If a member drops such an entry, it
-returns to the list before. So it keeps all lists after the last committed one, in the order of the log.
+A configuration is a log entry that takes effect as soon as it is appended. If the entry is truncated, the member falls
+back to the previous configuration. A member therefore retains the last committed configuration and all later ones, in
+log order.
 
 Source: Raft dissertation §3.6.2, §4.1; protocol §8.1.
 """
@@ -14,14 +15,21 @@ from copycat.errors import check
 
 
 class Membership(Struct, frozen=True):
-    """The list as of the entry at `index`; 0: as the cluster formed. `body` is that entry's, opaque here.
+    """A cluster configuration: the ids of the voters and the learners.
 
-    `active` members vote. `passive` ones hold all that is committed, and have no vote.
+    Attributes:
+        index: The index of the log entry that holds the configuration, or 0 for the cluster's initial configuration.
+        voters: The members that vote and count towards a quorum.
+        body: The body of the log entry, which is opaque to the core.
     """
 
     index: int
     active: tuple[str, ...]
     passive: tuple[str, ...]
+    """The learners: members that replicate the log, but neither campaign nor count towards a quorum.
+
+    The status and the manual call them passive members. Source: Raft dissertation §4.2.1.
+    """
     body: bytes
 
     @property
@@ -30,11 +38,11 @@ class Membership(Struct, frozen=True):
 
 
 ReadMembership = Callable[[int, bytes], Membership]
-"""The list in an entry, from its index and its body."""
+"""A function that decodes a cluster configuration from the index and body of a log entry."""
 
 
 class Memberships:
-    """The lists along a log, oldest first; the last is in force."""
+    """The cluster configurations in a member's log, oldest first. The last configuration is the active one."""
 
     def __init__(self, lists: Sequence[Membership]) -> None:
         check(len(lists) > 0, "a member knows who takes part")
@@ -45,16 +53,16 @@ class Memberships:
         return self._lists[-1]
 
     def at(self, index: int) -> Membership:
-        """The one in force at `index`, which is not below what was discarded."""
+        """Return the configuration that was active at `index`, which must not be in the compacted part of the log."""
         return next((each for each in reversed(self._lists) if each.index <= index), self._lists[0])
 
     def possible(self, commit_index: int) -> list[Membership]:
-        """The lists that may be the cluster's: the committed one, and those appended since."""
+        """Return the configurations that the cluster may be using: the last committed one and all later ones."""
         certain = self.at(commit_index)
         return [each for each in self._lists if each.index >= certain.index]
 
     def possible_members(self, commit_index: int) -> set[str]:
-        """All that belong to the cluster by one of those lists."""
+        """Return the members of the last committed configuration and of all later configurations."""
         return {member for each in self.possible(commit_index) for member in each.members}
 
     def append(self, membership: Membership) -> None:
@@ -62,14 +70,14 @@ class Memberships:
         self._lists.append(membership)
 
     def truncate_after(self, index: int) -> bool:
-        """Go back to the list in force at `index`; returns whether it is another than before."""
+        """Drop the configurations after `index`, and return whether the active configuration has changed."""
         before = self.latest
         while self.latest.index > index and len(self._lists) > 1:
             self._lists.pop()
         return self.latest is not before
 
     def discard_to(self, index: int) -> None:
-        """Forget lists that nothing can bring back, because the one in force at `index` is certain."""
+        """Drop the configurations that were superseded at or before `index`, which must be committed."""
         while len(self._lists) > 1 and self._lists[1].index <= index:
             del self._lists[0]
 
@@ -78,9 +86,10 @@ class Memberships:
 
 
 def why_not(old: Membership, new: Membership) -> str | None:
-    """Return why `new` cannot follow `old` in one step; None if it can.
+    """Return the reason why changing the configuration from `old` to `new` is invalid, or None if it is valid.
 
-    Any two majorities of lists that differ by one voter have a member in common; that is what keeps two leaders apart.
+    At most one voter may be added or removed at a time. Any two quorums of such configurations have a member in common,
+    which prevents two leaders in one term.
     """
     if not new.active:
         return "no member would be left to vote"
@@ -93,11 +102,13 @@ def why_not(old: Membership, new: Membership) -> str | None:
 
 
 def who_is_missed(old: Membership, new: Membership, present: Container[str]) -> str | None:
-    """Return why `new` could commit nothing while only the members in `present` answer; None if it could, or if no vote
-    changes.
+    """Return an error message if the `responsive` members are not a quorum of the `new` configuration.
 
-    A list is in force at once, also for its own entry. So without a majority of its voters it would stop the cluster,
-    and could not even be withdrawn.
+    A configuration takes effect immediately, even for committing its own entry. Without a quorum of its voters it would
+    halt the cluster, and could not be reverted.
+
+    Returns:
+        The message, or None if a quorum is responsive or the set of voters does not change.
     """
     missing = [voter for voter in new.active if voter not in present]
     needed = majority(len(new.active))
@@ -111,12 +122,14 @@ def who_is_missed(old: Membership, new: Membership, present: Container[str]) -> 
 
 
 def majority(voters: int) -> int:
-    """Return how many of `voters` make a majority."""
+    """Return the size of a quorum, which is a majority of the voters."""
     return voters // 2 + 1
 
 
 def agreed(values: Iterable[int]) -> int:
-    """The highest value that a majority of the voters has reached; one value a voter.
+    """Return the highest value that a quorum has reached, given one value per voter.
+
+    For match indexes, this is the highest index that a quorum has stored.
 
     Source: Raft dissertation §3.6.2.
     """

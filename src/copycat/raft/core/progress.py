@@ -1,9 +1,9 @@
-"""The progress of one other member, as the leader knows it, and what it therefore sends.
+"""The leader's replication progress and flow control for each follower.
 
-The leader *probes* a member until it has accepted one append: one request at a time, where the logs may agree. Then it
-*pipelines* requests: `next_index` advances when blocks are sent, not when they are answered. One limit holds for the
-bytes in flight, another for the time they need (`Flow`). After a refusal, a broken link or a lost request, it probes
-again.
+The leader first *probes* a follower: it sends one append at a time, at the index where the logs may match, until the
+follower accepts an append. Then it *pipelines* appends: `next_index` advances when blocks are sent, not when they are
+acknowledged. One limit applies to the bytes in flight, and another to the time that they take to transmit
+(`FlowControl`). After a rejection, a broken connection or a lost request, the leader probes again.
 
 Source: Raft dissertation §10.2.2; protocol §3.9; reliability §5 (9, 11, 16).
 """
@@ -26,33 +26,35 @@ if TYPE_CHECKING:
 
 
 PACE_FIRST = 1250.0
-"""Bytes a millisecond, 10 Mbit/s: the assumed speed of a link until it has shown more, within a round trip."""
+"""The bandwidth assumed for a link until a round trip measures more, in bytes per millisecond (10 Mbit/s)."""
 
-WINDOW_FIRST = 125_000  # bytes: 100 ms of that
+WINDOW_FIRST = 125_000  # 100 ms at the initial bandwidth
 
 PACE_LEAST = 1.0
-SMALL_BYTES = 4096  # so little delays no other message: it takes as long as on an idle link
-REMEMBERED_MS = 1000  # how long a pace counts that has not been reached again: longer than slow disks take
-FRAME_BYTES = 100  # of an append without blocks, about
+# This few bytes cause no queueing: their round trip takes as long as on an idle link.
+SMALL_BYTES = 4096
+# How long a bandwidth estimate stays valid without being confirmed. This is longer than a slow disk takes to flush.
+REMEMBERED_MS = 1000
+FRAME_BYTES = 100  # the approximate size of an append without blocks
 
 
 class Flow(Struct):
-    """The flow of blocks to one member: how much may be under way. Times in milliseconds.
+    """Limits the bytes in flight to one follower, based on the measured bandwidth of the link.
 
-    Heartbeats use the same connection as blocks, and wait behind them. Eight megabytes are nothing on one link, and an
-    election timeout on another. So *time* limits what is under way: as much as the link carries within a fraction of
-    the election timeout, beyond the time that it needs when idle.
+    Heartbeats share the connection with blocks, and queue behind them. Eight megabytes take no time on one link, and a
+    whole election timeout on another. The window is therefore defined by time: it is the number of bytes that the link
+    carries in its idle round-trip time plus a fraction of the election timeout.
 
-    Answers show how fast a link is. A member that is asked to confirm a round answers at once, before its disk has
-    written. Only such answers lower the estimate, so that a slow disk does not look like a slow link; any answer may
-    raise it. An estimate that nothing has confirmed for a while is forgotten, because the link may have become slower,
-    or quick again.
+    The bandwidth is estimated from responses. A follower responds to an append with `confirm` set immediately, before
+    it writes to disk. Only such responses can lower the estimate, so that a slow disk does not look like a slow link.
+    Any response can raise it. An estimate expires if it is not confirmed for a while, because the link may have become
+    slower or faster.
 
     Attributes:
-        pace: bytes a millisecond.
-        window: how many bytes may be under way.
-        under_way: how many were sent, and no answer has shown that they arrived; only appends that ask for one count.
-        usual_ms: how long a small message and its answer take.
+        bytes_per_ms: The estimated bandwidth.
+        window_bytes: The maximum number of bytes in flight.
+        in_transit_bytes: The bytes sent but not yet known to have arrived. Only a confirmed append reduces this number.
+        idle_rtt_ms: The round-trip time of a small message.
     """
 
     pace: float = PACE_FIRST
@@ -61,20 +63,24 @@ class Flow(Struct):
     usual_ms: int = 0
     answered_round: int = 0
     _transit_ms: int = 100
-    _unasked: int = 0  # bytes under way behind the last append that asked
-    _arrived: int = 0  # bytes, in all ...
-    _arrived_ms: int = 0  # ... by then; or since when more is under way, if nothing was
-    _reached_ms: int = 0  # when the pace was last seen
-    _latest: float = 0.0  # the pace when something arrived last, be it that there was no more to carry
+    _unasked: int = 0  # bytes sent since the last append that requested confirmation
+    _arrived: int = 0  # total bytes known to have arrived
+    _arrived_ms: int = 0  # time of the last confirmation, or of the first send on an idle link
+    _reached_ms: int = 0  # when a measurement last confirmed the bandwidth estimate
+    _latest: float = 0.0  # the latest measurement, even if the link was not saturated
     _asked: deque[tuple[int, int, int, int]] = field(default_factory=deque)
-    """Of each append that asks: its round, the bytes up to it, and what had arrived when it left, by when."""
+    """One tuple for each append in flight that requested confirmation.
+
+    The tuple holds the append's round, the bytes sent since the previous such append, and the values of
+    `_delivered_bytes` and `_delivered_at_ms` when the append was sent.
+    """
 
     def asks(self, size: int) -> bool:
-        """Whether an append with `size` bytes of blocks is to ask for an answer at once: half a window needs one."""
+        """Return whether an append of `size` bytes should request confirmation, which is needed every half window."""
         return 2 * (self._unasked + size) >= self.window
 
     def send(self, size: int, round: int, now: int, *, asked: bool) -> None:
-        """An append with `size` bytes of blocks leaves, the only one of its round."""
+        """Record that an append with `size` bytes of blocks was sent. It must be the only append of its round."""
         if now - self._reached_ms > REMEMBERED_MS and (self.pace > PACE_FIRST or not self.under_way):
             self._take_for(max(PACE_FIRST, self._latest))
         if not self.under_way:
@@ -87,15 +93,19 @@ class Flow(Struct):
             self._unasked = 0
 
     def send_beside(self, size: int) -> None:
-        """Something else leaves on the same link. It has arrived when the next append that asks has."""
+        """Record that `size` bytes of other traffic, such as a snapshot chunk, were sent on the same connection.
+
+        They count as delivered once a later append is confirmed.
+        """
         self.under_way += size
         self._unasked += size
 
     def answer(self, round: int, delay_ms: int, now: int, transit_ms: int) -> None:
-        """`round` is answered, after so long: it has arrived, and with it all that was sent before.
+        """Record the response to `round`, which shows that its append and all earlier data have arrived.
 
         Args:
-            transit_ms: how long what is under way may delay the next message.
+            delay_ms: The time from sending the round to receiving the response.
+            transit_ms: How long the data in flight may delay the next message.
         """
         self.answered_round = round
         while self._asked and self._asked[0][0] <= round:
@@ -108,10 +118,11 @@ class Flow(Struct):
                 )
 
     def _learn(self, carried: int, took_ms: int, delay_ms: int, transit_ms: int, now: int) -> None:
-        """Learn that so many bytes arrived in so long.
+        """Update the bandwidth and round-trip estimates, given that `delivered_bytes` arrived in `elapsed_ms`.
 
         Args:
-            delay_ms: from asking to the answer; 0 if another append was answered.
+            delay_ms: The time from requesting confirmation to the response, or 0 if the response was to a different
+                append.
         """
         self._arrived_ms = now
         if delay_ms and (delay_ms < self.usual_ms or not self.usual_ms):
@@ -131,18 +142,32 @@ class Flow(Struct):
 
     @property
     def room(self) -> int:
-        """Return how many bytes may follow, so that nothing behind them waits for long; 0: none."""
+        """The number of bytes that can be sent now without delaying later messages for too long."""
         return max(0, self.window - self.under_way)
 
 
 class Progress(Struct, kw_only=True):
-    """`match_index` is verified and durable at the member; `next_index` is always above it.
+    """The leader's view of how much of the log one follower has, and of the appends in flight to it.
 
-    It only grows, but for a member whose disk has lost what it once acknowledged (`refilling`).
+    Attributes:
+        next_index: The index of the next entry to send. It is always greater than `match_index`.
+        contact_ms: The send time of the latest round that the follower acknowledged, never the time of the response.
+        match_index: The highest index that the follower has verified and stored durably. It decreases only if the
+            follower loses acknowledged entries.
+        is_recovering: Whether the follower has lost acknowledged entries and is catching up.
+        sent_commit_index: The commit index last sent to the follower.
+        echo_ms: The follower's clock reading from its latest response. It is negative if the follower's data directory
+            was rolled back.
+        leadership_proof_round: The round that a quorum must acknowledge before a rolled-back follower may trust this
+            leader.
+        outgoing_snapshot: The snapshot being sent because the follower needs entries that were compacted.
+        inflight: The last index and the size in bytes of each unacknowledged append.
+        last_activity_ms: The time of the follower's latest response or other activity. Only CheckQuorum uses it,
+            because it proves nothing for reads and leases.
     """
 
     next_index: int
-    contact_ms: int  # send time of the latest round it acknowledged (never the time of the answer)
+    contact_ms: int
     match_index: int = 0
     probing: bool = True
     probe_sent: bool = False
@@ -150,38 +175,43 @@ class Progress(Struct, kw_only=True):
     refilling: bool = False
     acknowledged_round: int = 0
     told_commit: int = 0
-    echo_ms: int = 0  # the member's latest clock reading; below 0 it says that it was put back
-    proven_by: int = 0  # an answer of a majority to this round proves to a member that was put back who leads
+    echo_ms: int = 0
+    proven_by: int = 0
     inflight_bytes: int = 0
-    transfer: OutgoingSnapshot | None = None  # of a snapshot, to a member that lacks what the log no longer holds
-    inflight: deque[tuple[int, int]] = field(default_factory=deque)  # (last index, bytes) of each append on the way
+    transfer: OutgoingSnapshot | None = None
+    inflight: deque[tuple[int, int]] = field(default_factory=deque)
     flow: Flow = field(default_factory=Flow)
-    heard_ms: int = 0  # when it answered last, or gave a sign of life; for reads and leases this proves nothing
+    heard_ms: int = 0
 
     @property
     def under_way(self) -> int:
-        """The number of bytes that may not have arrived yet. Blocks that are on its disk have, so where disks are fast,
-        members are not asked for that."""
+        """The number of bytes sent to the follower that may not have arrived yet.
+
+        Blocks that the follower has stored have certainly arrived, so a follower with a fast disk need not be asked to
+        confirm their arrival.
+        """
         return self.flow.under_way if self.transfer is not None else min(self.inflight_bytes, self.flow.under_way)
 
     @property
     def is_put_back(self) -> bool:
-        """Whether the member may have forgotten what it said, so that its answers prove nothing."""
+        """Whether the follower's data directory was rolled back, so that its responses must not count for a quorum."""
         return self.echo_ms < 0
 
     def room_bytes(self, config: RaftConfig) -> int:
-        """Return how many bytes of blocks may be sent now without keeping a heartbeat behind them waiting; 0: none. A
-        block too large for that goes when nothing else is under way."""
+        """Return how many bytes of blocks can be sent now without delaying a heartbeat that is queued behind them.
+
+        A block that exceeds the window is sent when nothing else is in flight.
+        """
         if not self.inflight_bytes and self.transfer is None:
             return self.flow.window
         return max(0, self.flow.window - self.under_way) if self.inflight_bytes < config.inflight_bytes_max else 0
 
     def sent_beside(self, size: int) -> None:
-        """Note that so many bytes that are no append left on the same link."""
+        """Record that `size` bytes of traffic other than appends were sent on the follower's connection."""
         self.flow.send_beside(size)
 
     def sent(self, last_index: int, size: int) -> None:
-        """Blocks up to `last_index` are on the way."""
+        """Record that `size` bytes of blocks, up to `last_index`, were sent to the follower."""
         self.inflight.append((last_index, size))
         self.inflight_bytes += size
         if self.probing:
@@ -190,25 +220,25 @@ class Progress(Struct, kw_only=True):
             self.next_index = last_index + 1
 
     def matched(self, index: int) -> None:
-        """The member holds everything up to `index`, durably. Late answers change nothing."""
+        """Record that the follower has durably stored all entries up to `index`. A stale, lower index has no effect."""
         self.match_index = max(self.match_index, index)
         self.next_index = max(self.next_index, self.match_index + 1)
         while self.inflight and self.inflight[0][0] <= self.match_index:
             self.inflight_bytes -= self.inflight.popleft()[1]
 
     def lost(self, index: int) -> None:
-        """The member holds nothing beyond `index` any more, whatever it said before."""
+        """Lower the match index to `index`, because the follower has lost entries that it had acknowledged."""
         self.match_index = min(self.match_index, index)
 
     def pipeline(self) -> None:
-        """The member agrees with the log at the position last sent: stream from there."""
+        """Switch from probing to pipelining, because the follower has accepted an append."""
         if self.probing:
             self.probing = self.probe_sent = False
             if self.inflight:
                 self.next_index = max(self.next_index, self.inflight[-1][0] + 1)
 
     def probe(self, next_index: int) -> None:
-        """Go back to one request at a time from `next_index`, never to or below what is known to match."""
+        """Switch to sending one append at a time, starting at `next_index` but always above the match index."""
         self.probing = True
         self.probe_sent = False
         self.next_index = max(next_index, self.match_index + 1)
@@ -216,11 +246,11 @@ class Progress(Struct, kw_only=True):
         self.inflight_bytes = 0
 
 
-# -- what is sent ----------------------------------------------------------------------------------------------------
+# -- sending appends ---------------------------------------------------------------------------------------------------
 
 
 def to_be_told(raft: Raft, role: Leader) -> list[str]:
-    """The members for which there is something."""
+    """Return the reachable followers that should be sent new blocks or a new commit index now."""
     last = raft.log.last_index
     notice = raft.now >= role.notice_ms
     return [
@@ -231,7 +261,7 @@ def to_be_told(raft: Raft, role: Leader) -> list[str]:
 
 
 def all_are_told(raft: Raft, role: Leader) -> bool:
-    """Whether all members that can be reached know what is committed."""
+    """Return whether every reachable follower has been sent the current commit index."""
     for progress in role.members.values():
         if progress.reachable and progress.told_commit < raft.commit_index:
             return False
@@ -239,7 +269,7 @@ def all_are_told(raft: Raft, role: Leader) -> bool:
 
 
 def has_news(raft: Raft, progress: Progress, notice: bool) -> bool:
-    """Whether there are blocks to send, or it is time for a commit index that the member was not sent."""
+    """Return whether blocks can be sent to a follower now, or a commit index that it has not been sent is due."""
     if progress.transfer is not None or (progress.probing and progress.probe_sent):
         return False
     if progress.next_index <= raft.log.last_index:
@@ -248,17 +278,22 @@ def has_news(raft: Raft, progress: Progress, notice: bool) -> bool:
 
 
 def replicate(raft: Raft, role: Leader, member: str, *, confirm: bool, due: bool, is_fresh: bool) -> None:
-    """Send one member what fits in flight, in appends of bounded size; or a heartbeat, if there is nothing.
+    """Send a follower as many blocks as flow control allows, or a heartbeat if there are no blocks to send.
+
+    The blocks are split into appends of at most `append_bytes_max`.
 
     Args:
-        is_fresh: whether this leader is in contact with a majority; else what it says is no news.
+        confirm: Whether the follower must respond immediately, without waiting for its disk.
+        heartbeat_due: Whether the heartbeat interval has elapsed, in which case a probe may be resent.
+        is_fresh: Whether the leader is in contact with a quorum. If not, the follower must not treat the commit index
+            as recent.
     """
     progress = role.members[member]
     config = raft.config
     log = raft.log
     room = progress.room_bytes(config)
     if progress.probing and due and 2 * progress.flow.under_way < progress.flow.window:
-        progress.probe(progress.next_index)  # the last probe has arrived, or is lost
+        progress.probe(progress.next_index)  # the previous probe has arrived or was lost
         room = progress.room_bytes(config)
     if progress.transfer is not None or (progress.probing and progress.probe_sent):
         room = 0
@@ -269,7 +304,7 @@ def replicate(raft: Raft, role: Leader, member: str, *, confirm: bool, due: bool
         if room and first <= log.last_index:
             last, size = log.run(first, min(config.append_bytes_max, room))
             progress.sent(last, size)
-        # It is answered when it has arrived, not when it is on disk: more may follow then.
+        # A confirmation is sent on arrival, before the flush, and so reopens the flow-control window sooner.
         asks = confirm or (2 * progress.inflight_bytes >= progress.flow.window and progress.flow.asks(size))
         boundary = log.boundary_at(previous)
         if boundary is None:
@@ -297,10 +332,14 @@ def replicate(raft: Raft, role: Leader, member: str, *, confirm: bool, due: bool
         first = last + 1
         if last == previous or first > log.last_index or progress.probing or not (room := progress.room_bytes(config)):
             break
-        role.round += 1  # one for each, so that an answer says how much has arrived
+        # Give each append its own round, so that a response shows how much data has arrived.
+        role.round += 1
     progress.told_commit = raft.commit_index
 
 
 def probe(raft: Raft, progress: Progress, next_index: int) -> None:
-    """Ask at `next_index`, or where the log begins: a member that refuses there is sent a snapshot."""
+    """Probe a follower at `next_index`, or at the first index of the log if `next_index` was compacted.
+
+    A follower that rejects a probe at the first index is sent a snapshot.
+    """
     progress.probe(max(next_index, raft.log.base_index + 1))

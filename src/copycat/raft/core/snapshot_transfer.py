@@ -1,16 +1,17 @@
-"""The transfer of a snapshot from a leader to a member that lacks entries which the leader has discarded.
+"""Snapshot transfer (InstallSnapshot) to a follower that needs entries which the leader has compacted.
 
-The leader learns this from a refusal: the two logs may agree only below the beginning of the leader's. It then sends
-the file of its newest snapshot, a piece at a time. Heartbeats continue, so this causes no election. The member collects
-the pieces. Once the snapshot is complete, verified, durable and read into a new state machine, it replaces log and
-state in one step. A new leader starts over, because each has its own snapshots.
+The leader detects this from a rejected append whose hint is below the start of its log. It then sends its newest
+snapshot file in chunks. Heartbeats continue, so the transfer causes no election. Once the follower has received and
+verified the snapshot, stored it durably and loaded it into a new state machine, the snapshot replaces the follower's
+log and state in one step. A new leader starts over, because each member takes its own snapshots.
 
-Pieces follow one another as fast as the link allows (`SendWindow`), and the member handles them in order. An answer
-names the latest piece that it covers. Earlier pieces that have not arrived are lost, and sent again once. If there is
-no answer for a heartbeat, the leader asks how much has arrived. Pieces are large, so it repeats none without an answer.
+Chunks are pipelined as far as the link allows (`SendWindow`), and the follower handles them in order. A response
+carries the serial number of the latest chunk that it covers. Earlier chunks that have not arrived are lost, and are
+resent once. If no response arrives within a heartbeat interval, the leader sends an empty chunk to ask how much has
+arrived. Chunks are large, so the leader never resends a chunk without a response.
 
-If a member makes no progress, for example because its disk is full, the leader tries more and more rarely, each time
-with its newest snapshot. It keeps no entries for that member.
+If a follower makes no progress, for example because its disk is full, the leader retries with exponential backoff, each
+time with its newest snapshot. It stops retaining log entries for that follower.
 
 Source: Raft dissertation §5.3; protocol §8.5.
 """
@@ -34,47 +35,59 @@ if TYPE_CHECKING:
     from copycat.raft.core.raft import Raft
 
 
-FIRST_BYTES = 16 << 10  # before anything is known of a link: 64 ms of 2 Mbit/s
-WAITING_MS = 50  # half a heartbeat: how much longer than the shortest an answer may take
-PIECE_MS = 10  # of a round trip, for each of which one more piece may be on its way
+FIRST_BYTES = 16 << 10  # for a link of unknown speed: 64 ms at 2 Mbit/s
+WAITING_MS = 50  # tolerated delay beyond the shortest round trip: half a heartbeat
+PIECE_MS = 10  # one more chunk may be in flight for each such span of round-trip time
 PIECES_MAX = 32
 
-TRIES = 2  # after so many without progress, entries are kept for it no longer, and it is tried again ever more rarely
+# After this many attempts without progress, the leader backs off and stops retaining entries for the follower.
+TRIES = 2
 PAUSE_MS_MAX = 10_000
-PAUSES = 8  # each twice as long as the one before
+PAUSES = 8  # each step doubles the backoff
 PATIENCE_MS = 60_000
-PATIENCE_BYTES_A_MS = 1_000  # a member that has a whole snapshot reads it before it says so
+# Extends the timeout for large snapshots, because a follower loads the snapshot before its final response.
+PATIENCE_BYTES_A_MS = 1_000
 
 
 class SendWindow(Struct):
-    """The number of pieces that may be on their way to a member, by how long its answers take.
+    """Delay-based congestion control for the chunks of a snapshot transfer.
 
-    Heartbeats share the link, and wait behind all that was written to it before. So what is sent grows for as long as
-    answers take hardly longer than the shortest did, and shrinks when they do: the rest is waiting in some queue. Over
-    a short way a piece at a time is enough; over a long one several follow one another, none of them large.
+    Heartbeats share the connection, and queue behind all chunks written before them. The window therefore grows while
+    round trips take little longer than the shortest round trip seen. It shrinks when they take longer, which indicates
+    queueing. On a low-latency link, one chunk at a time is enough. On a high-latency link, several smaller chunks are
+    pipelined.
     """
 
     window_bytes: int = FIRST_BYTES
     shortest_ms: int | None = None
-    pieces_max: int = PIECES_MAX  # one for a member that drops pieces while it is busy with another
+    pieces_max: int = PIECES_MAX  # reduced to 1 if the follower drops chunks while it is storing another
 
     @property
     def pieces(self) -> int:
-        """The number of pieces that may be on the way."""
+        """The number of chunks that may be in flight at once."""
         return min(self.pieces_max, 1 + (self.shortest_ms or 0) // PIECE_MS)
 
     def piece_bytes(self, bytes_max: int) -> int:
         return max(1, min(bytes_max, max(FIRST_BYTES, self.window_bytes // min(self.pieces, 4))))
 
     def answered(self, size: int, took_ms: int, bytes_max: int) -> None:
-        """The answer to a piece of `size` has come after so long; none is larger than `bytes_max`."""
+        """Grow or shrink the window after a chunk of `size` bytes was acknowledged in `rtt_ms`.
+
+        Args:
+            bytes_max: The maximum size of a chunk.
+        """
         self.shortest_ms = took_ms if self.shortest_ms is None else min(self.shortest_ms, took_ms)
         change = size // 2 if took_ms - self.shortest_ms <= WAITING_MS else -size // 2
         self.window_bytes = max(FIRST_BYTES, min(self.window_bytes + change, self.pieces * bytes_max))
 
 
 class Flight(Struct):
-    """A piece or a question under way. If it arrives, the member has the snapshot up to `end`."""
+    """A snapshot chunk that has been sent but not yet acknowledged.
+
+    Attributes:
+        end: The offset up to which the follower has the snapshot once this chunk arrives.
+        size: The size in bytes, or 0 for an empty chunk that only asks for the follower's offset.
+    """
 
     serial: int
     end: int
@@ -83,23 +96,36 @@ class Flight(Struct):
 
 
 class OutgoingSnapshot(Struct, kw_only=True):
-    """A snapshot that a leader sends, as far as it knows."""
+    """The leader's state for sending a snapshot to one follower.
+
+    Attributes:
+        offset: The number of bytes that the follower has acknowledged.
+        serial: The serial number of the latest chunk sent, including empty chunks.
+        sent_ms: The time at which that chunk was sent.
+        last_progress_ms: The time at which `highest_offset` last increased.
+        highest_offset: The highest offset that the follower has ever acknowledged.
+        failed_attempts: The number of times that chunks were lost since `highest_offset` last increased.
+        backoff_until_ms: The time until which nothing is sent, or 0 if the transfer is not backing off.
+        next_offset: The offset of the next chunk.
+        acknowledged_serial: The latest serial number that the follower has responded to.
+        inflight: The unacknowledged chunks, oldest first.
+    """
 
     snapshot: SnapshotId
-    offset: int = 0  # how much the member has acknowledged
-    serial: int = 0  # of the latest piece or question
-    sent_ms: int = 0  # when that left
-    moved_ms: int  # when the member was first known to hold as much ...
-    reached: int = 0  # ... as it ever has
-    tries: int = 0  # that have come to nothing since
-    resumes_ms: int = 0  # until then nothing is sent; 0: it goes on
-    next_offset: int = 0  # of the next piece
-    answered: int = 0  # the latest serial of which the member has spoken
-    flights: deque[Flight] = field(default_factory=deque)  # oldest first
+    offset: int = 0
+    serial: int = 0
+    sent_ms: int = 0
+    moved_ms: int
+    reached: int = 0
+    tries: int = 0
+    resumes_ms: int = 0
+    next_offset: int = 0
+    answered: int = 0
+    flights: deque[Flight] = field(default_factory=deque)
     pace: SendWindow = field(default_factory=SendWindow)
 
     def room(self, bytes_max: int) -> int:
-        """The size of the piece that may leave now, none larger than `bytes_max`; 0: none before an answer."""
+        """Return the size of the next chunk, at most `bytes_max`, or 0 if the window is full or all data was sent."""
         pieces = [flight.size for flight in self.flights if flight.size]
         size = min(self.pace.piece_bytes(bytes_max), self.snapshot.size - self.next_offset)
         if pieces and (len(pieces) >= self.pace.pieces or sum(pieces) + size > self.pace.window_bytes):
@@ -107,18 +133,18 @@ class OutgoingSnapshot(Struct, kw_only=True):
         return size
 
     def sent(self, size: int, now_ms: int) -> None:
-        """A piece leaves, or a question: that has no size."""
+        """Record that a chunk of `size` bytes was sent. A size of 0 is a request for the follower's offset."""
         self.serial += 1
         self.sent_ms = now_ms
         self.next_offset += size
         self.flights.append(Flight(self.serial, self.next_offset, size, now_ms))
 
     def heard(self, serial: int, offset: int, now_ms: int, bytes_max: int) -> None:
-        """Learn that the member, of everything sent up to `serial`, has only what is before `offset`: the rest has to
-        be sent again.
+        """Record that the follower has `offset` bytes after handling all chunks up to `serial`.
 
-        At once, unless that has failed before. Whatever else is under way is sent again as well. Answers to it are
-        ignored from now on, so that nothing is repeated twice.
+        If any of those chunks was lost, the transfer rewinds to `offset`, and all later chunks in flight are resent as
+        well. Responses to the abandoned chunks are ignored from then on, so that no chunk is resent twice. The caller
+        resends immediately, unless earlier attempts have failed too.
         """
         is_lost = False
         while self.flights and self.flights[0].serial <= serial:
@@ -141,37 +167,44 @@ class OutgoingSnapshot(Struct, kw_only=True):
         self.answered, self.offset, self.next_offset = serial, offset, max(offset, self.next_offset)
 
     def interrupt(self) -> None:
-        """Everything under way is lost, and answers to it are ignored from now on."""
+        """Treat all chunks in flight as lost, and ignore any later responses to them."""
         self.flights.clear()
         self.answered, self.next_offset = self.serial, self.offset
 
     def holds_entries(self, now_ms: int) -> bool:
-        """Whether the entries after this snapshot are kept: not for a member that makes no progress."""
+        """Return whether the leader should retain the log entries that follow this snapshot.
+
+        It retains them only while the follower is making progress.
+        """
         patience = PATIENCE_MS + self.snapshot.size // PATIENCE_BYTES_A_MS
         return self.tries < TRIES and now_ms - self.moved_ms <= patience
 
 
 class IncomingSnapshot(Struct, kw_only=True):
-    """A snapshot that a follower is sent, by the leader of `term`."""
+    """A follower's state for receiving a snapshot from the leader of `term`."""
 
     snapshot: SnapshotId
     term: int
-    serial: int  # up to which all that came is dealt with, or lies with the disk
-    offset: int = 0  # what lies aside
-    is_storing: bool = True  # a piece is on its way to the disk
-    waiting: deque[Install] = field(default_factory=deque)  # what has come since, in order
+    serial: int  # all chunks up to this serial number are handled or being written
+    offset: int = 0  # the number of bytes stored so far
+    is_storing: bool = True  # whether a chunk is being written
+    waiting: deque[Install] = field(default_factory=deque)  # chunks that arrived during the write, in order
 
     def is_next(self, request: Install) -> bool:
         return bool(request.data) and request.offset == self.offset
 
 
-# -- every member: what the log no longer needs to hold ---------------------------------------------------------------
+# -- log compaction, on every member -----------------------------------------------------------------------------------
 
 
 def on_snapshot_taken(raft: Raft, role: Leader | None, event: SnapshotTaken) -> None:
-    """Send this one to lagging members from now on, and discard entries, except those that must follow a transfer.
+    """Record a new local snapshot, and compact the log except for entries needed after an ongoing snapshot transfer.
 
-    `role` is that of a leader, else None. A newer one may have come from a leader while this one was taken.
+    The snapshot is sent to lagging followers from now on, unless a newer snapshot arrived from a leader while it was
+    being taken.
+
+    Args:
+        role: The leader's state, or None if this member is not the leader.
     """
     if raft.snapshot is None or raft.snapshot.index <= event.snapshot.index:
         raft.snapshot = event.snapshot
@@ -191,11 +224,11 @@ def on_snapshot_taken(raft: Raft, role: Leader | None, event: SnapshotTaken) -> 
                 progress.probe(index + 1)
 
 
-# -- the leader -------------------------------------------------------------------------------------------------------
+# -- leader side -------------------------------------------------------------------------------------------------------
 
 
 def begin(raft: Raft, member: str, progress: Progress) -> None:
-    """The member lacks what the log no longer holds: send the newest snapshot, unless one is on its way already."""
+    """Start sending the newest snapshot to a follower, unless a snapshot is already being sent to it."""
     if progress.transfer is None:
         progress.transfer = OutgoingSnapshot(snapshot=_newest(raft), moved_ms=raft.now)
         _send(raft, member, progress, progress.transfer)
@@ -209,13 +242,18 @@ def _newest(raft: Raft) -> SnapshotId:
 
 
 def ask_again(raft: Raft, role: Leader) -> None:
-    """Every heartbeat: a piece or its answer may be lost, or the member is busy with what it has."""
+    """Resume snapshot transfers whose backoff has expired, and ask silent followers how much they have received.
+
+    This runs at every heartbeat, because a chunk or its response may have been lost, or the follower may still be busy.
+    """
     for member, progress in role.members.items():
         transfer = progress.transfer
         if transfer is None or not progress.reachable or raft.now < transfer.resumes_ms:
             continue
         if transfer.offset and transfer.snapshot.index < raft.log.base_index:
-            progress.transfer = None  # it would lack what follows: the newest is sent once it refuses an append
+            # The entries after this snapshot have been compacted. The follower gets the newest snapshot once it rejects
+            # another append.
+            progress.transfer = None
             continue
         if transfer.resumes_ms:
             transfer.resumes_ms = 0
@@ -225,7 +263,7 @@ def ask_again(raft: Raft, role: Leader) -> None:
 
 
 def on_install_response(raft: Raft, role: Leader, member: str, response: InstallResponse) -> None:
-    """Send the next pieces; or, after the last one, the log that follows the snapshot."""
+    """Send the next chunks of the snapshot, or resume log replication if the follower has the whole snapshot."""
     progress = role.members.get(member)
     transfer = progress.transfer if progress is not None else None
     if progress is None or transfer is None or response.term < raft.term:
@@ -238,7 +276,7 @@ def on_install_response(raft: Raft, role: Leader, member: str, response: Install
         progress.probe(max(transfer.snapshot.index, raft.log.base_index) + 1)
         return
     if response.serial == transfer.answered and response.offset <= transfer.offset:
-        return  # it came twice
+        return  # a duplicate response
     transfer.heard(response.serial, response.offset, raft.now, raft.config.install_bytes_max)
     if transfer.tries >= TRIES:
         pause_ms = min(PAUSE_MS_MAX, raft.config.heartbeat_ms << min(transfer.tries, PAUSES))
@@ -248,8 +286,11 @@ def on_install_response(raft: Raft, role: Leader, member: str, response: Install
 
 
 def interrupt(raft: Raft, progress: Progress) -> None:
-    """The link broke. When it is back, the transfer continues, even if there is a newer snapshot by then: otherwise one
-    that takes longer than links last would never arrive."""
+    """Suspend a snapshot transfer because the connection broke, or cancel it if it was not making progress.
+
+    A suspended transfer resumes with the same snapshot, even if there is a newer snapshot by then. Otherwise a transfer
+    that takes longer than a connection lasts would never finish.
+    """
     transfer = progress.transfer
     if transfer is None or not transfer.offset or not transfer.holds_entries(raft.now):
         progress.transfer = None
@@ -258,14 +299,20 @@ def interrupt(raft: Raft, progress: Progress) -> None:
 
 
 def on_snapshot_lost(_raft: Raft, role: Leader, event: SnapshotLost) -> None:
-    """Members that were being sent it get the newest one instead, once they have refused an append again."""
+    """Cancel the transfers of a snapshot whose file is unreadable.
+
+    Each affected follower gets the newest snapshot once it rejects another append.
+    """
     for progress in role.members.values():
         if progress.transfer is not None and progress.transfer.snapshot == event.snapshot:
             progress.transfer = None
 
 
 def _send(raft: Raft, member: str, progress: Progress, transfer: OutgoingSnapshot) -> None:
-    """Send as many pieces as may be on their way. A transfer that starts over does so with the newest snapshot."""
+    """Send as many snapshot chunks as the window allows.
+
+    A transfer that restarts at offset 0 switches to the newest snapshot.
+    """
     if transfer.next_offset == 0:
         transfer.snapshot = _newest(raft)
     while size := transfer.room(raft.config.install_bytes_max):
@@ -273,7 +320,7 @@ def _send(raft: Raft, member: str, progress: Progress, transfer: OutgoingSnapsho
 
 
 def _send_piece(raft: Raft, member: str, progress: Progress, transfer: OutgoingSnapshot, size: int) -> None:
-    """The next `size` bytes; none: the question how much has come."""
+    """Send the next `size` bytes of the snapshot. An empty chunk asks the follower how much it has received."""
     offset = transfer.next_offset if size else transfer.offset
     transfer.sent(size, raft.now)
     progress.sent_beside(size)
@@ -289,12 +336,15 @@ def _send_piece(raft: Raft, member: str, progress: Progress, transfer: OutgoingS
     )
 
 
-# -- the member -------------------------------------------------------------------------------------------------------
+# -- follower side -----------------------------------------------------------------------------------------------------
 
 
 def on_install(raft: Raft, role: Follower, member: str, request: Install) -> None:
-    """Store the next piece, and answer when that is done; answer at once if it is another one. Pieces are handled in
-    order."""
+    """Handle a snapshot chunk from the leader.
+
+    Chunks are handled in order. The expected chunk is acknowledged once it is stored. For any other chunk, the follower
+    responds with its current offset without storing anything.
+    """
     if request.term < raft.term:
         refuse(raft, member, request)
         return
@@ -316,7 +366,10 @@ def on_install(raft: Raft, role: Follower, member: str, request: Install) -> Non
 
 
 def _take(raft: Raft, member: str, reception: IncomingSnapshot, request: Install) -> None:
-    """Handle the next piece that has arrived, unless the disk still writes one."""
+    """Store a snapshot chunk if it is the expected one, and otherwise report the current offset to the leader.
+
+    The caller ensures that no other chunk is being written.
+    """
     reception.serial = max(reception.serial, request.serial)
     if reception.is_next(request):
         reception.is_storing = True
@@ -326,7 +379,7 @@ def _take(raft: Raft, member: str, reception: IncomingSnapshot, request: Install
 
 
 def refuse(raft: Raft, member: str, request: Install) -> None:
-    """From a leader of an earlier term: tell it of this one."""
+    """Reject a snapshot chunk from the leader of an earlier term, with a response that carries the current term."""
     _answer(raft, member, request.index, request.serial, 0)
 
 
@@ -336,7 +389,10 @@ def _answer(raft: Raft, member: str, index: int, serial: int, offset: int) -> No
 
 
 def on_chunk_stored(raft: Raft, role: Follower, event: ChunkStored) -> None:
-    """Answer, also the pieces that arrived meanwhile and need nothing more; then store the next one."""
+    """Acknowledge a stored snapshot chunk, and start storing the next queued chunk.
+
+    The response also covers queued chunks that are empty or out of order, which are dropped.
+    """
     reception = role.reception
     if reception is None or reception.snapshot != event.snapshot or not reception.is_storing:
         return
@@ -352,16 +408,20 @@ def on_chunk_stored(raft: Raft, role: Follower, event: ChunkStored) -> None:
 
 
 def on_snapshot_spoiled(raft: Raft, role: Follower, event: SnapshotSpoiled) -> None:
-    """Start over when the leader asks next: not at once, because a full disk stays full for a while."""
+    """Abandon an incoming snapshot that could not be stored or verified.
+
+    The transfer restarts at the leader's next request rather than immediately, because a full disk stays full for a
+    while.
+    """
     if role.reception is not None and role.reception.snapshot == event.snapshot:
         role.reception = None
 
 
 def on_snapshot_received(raft: Raft, role: Follower, event: SnapshotReceived) -> None:
-    """Everything up to the snapshot's index is committed. If the log agrees there, apply it; else continue from the
-    snapshot.
+    """Install a fully received snapshot, or only commit up to its index if the log already contains its last entry.
 
-    This holds whichever member leads by now. This one refuses snapshots older than its own, and the leader's may be.
+    This is done even if the leader has changed during the transfer. This member refuses snapshots older than its own
+    newest snapshot, and the new leader's snapshot may be older.
     """
     reception = role.reception
     snapshot = event.snapshot

@@ -1,7 +1,7 @@
-"""Votes and polls: how a member answers them, in any role.
+"""Handling of vote and pre-vote requests, which is the same in every role.
 
-A poll asks whether the member would vote, and changes no term. A promise to a living leader also covers requests of
-later terms: while it lasts, they do not make the member enter those terms.
+A pre-vote asks whether a member would grant its vote, and changes no term. The vote lockout that supports the leader
+lease also applies to requests from later terms: while it lasts, such a request does not make the member adopt its term.
 
 Source: Raft dissertation §3.4, §3.6.1, §4.2.3, §9.6; protocol §3.1, §3.2, §3.3.
 """
@@ -18,19 +18,25 @@ if TYPE_CHECKING:
 
 
 def on_poll_request(raft: Raft, member: str, request: PollRequest) -> None:
-    """Say whether `member` would get a vote."""
+    """Respond to a pre-vote request with whether this member would vote for the sender, without changing the term."""
     if request.term == 0 and type(raft.role) is leader.Leader:
-        leader.on_hearing(raft, raft.role, member)  # no poll, but a sign of life (protocol §3.9)
+        # A pre-vote request for term 0 is only a liveness ping (protocol §3.9).
+        leader.on_hearing(raft, raft.role, member)
     free = raft.now >= raft.outcome_until or raft.vote == member or raft.vote in raft.dead
     granted = is_able(raft, request) and free and request.term > raft.term and may_vote_early(raft, member)
     raft.send(member, PollResponse(term=raft.term, proposed=request.term, granted=granted))
     if granted and type(raft.role) is candidate.Candidate and raft.role.polling and member < raft.member_id:
-        raft.become(follower.enter(raft))  # of two whose polls cross, one goes on: else they would split the votes
+        # When two pre-votes cross, the member with the higher id withdraws, so that the two do not split the vote.
+        raft.become(follower.enter(raft))
 
 
 def on_vote_request(raft: Raft, member: str, request: VoteRequest) -> None:
-    """Vote at most once in a term, for any candidate, known or not. The vote leaves when it is durable."""
-    may_vote = request.transfer or may_vote_early(raft, member)  # a leader that asked for this serves no lease reads
+    """Grant or refuse a vote. A granted vote is sent only once it is durable.
+
+    A member votes at most once per term, and may vote for a candidate that is not in its configuration.
+    """
+    # A leadership transfer overrides the vote lockout, because the old leader has stopped serving lease reads.
+    may_vote = request.transfer or may_vote_early(raft, member)
     if request.term > raft.term and may_vote:
         raft.adopt_term(request.term)
         if request.transfer:
@@ -40,23 +46,25 @@ def on_vote_request(raft: Raft, member: str, request: VoteRequest) -> None:
         raft.send(member, VoteResponse(term=raft.term, granted=False))
         return
     if type(raft.role) is not follower.Follower:
-        raft.become(follower.enter(raft))  # it has only asked whether it would be elected itself
+        raft.become(follower.enter(raft))  # this member had only reached the pre-vote phase
     raft.set_vote(member)
     raft.await_outcome()
     raft.send_granted_vote()
 
 
 def is_able(raft: Raft, request: PollRequest | VoteRequest) -> bool:
-    """Whether this member votes at all, and the candidate's log is long enough."""
+    """Return whether the candidate's log is up-to-date enough, and this member is not recovering from data loss."""
     is_up_to_date = (request.last_term, request.last_index) >= raft.least_log
     return is_up_to_date and type(raft.role) is not recovering.Recovering
 
 
 def may_vote_early(raft: Raft, candidate_id: str) -> bool:
-    """Whether an election may happen now, as far as this member knows.
+    """Return whether this member accepts an election now, given what it knows about the current leader.
 
-    Within the promise: never. Until the election timeout: only with evidence of its own that the leader is dead. A
-    leader agrees once its majority is out of contact; before, it is itself the evidence of life.
+    This keeps a disruptive candidate from deposing a live leader (Raft dissertation §4.2.3). During the vote lockout,
+    no election is accepted. After the lockout, and until the election timeout, a follower accepts an election only if
+    it has itself seen the leader die. A leader accepts an election once it has had no contact with a quorum for
+    `lease_ms`.
     """
     if raft.promised:
         return False
