@@ -51,7 +51,10 @@ SCHEME: Final = "copycat://"
 SETTING: Final = "broker_url"
 
 ATTEMPTS: Final = 20
-"""How many times a message is delivered before it is dead-lettered, if its workers keep dying. RabbitMQ's default."""
+"""The default number of deliveries after which a message is dead-lettered if its workers keep dying.
+
+RabbitMQ uses the same default.
+"""
 TRANSIENT: Final = 1
 """The AMQP `delivery_mode` of non-persistent messages, which Celery uses for events and remote control."""
 STATUS_EVENTS: Final = ("worker.heartbeat", "worker.offline")

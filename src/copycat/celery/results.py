@@ -472,7 +472,7 @@ class TaskProgress:
                 self._on_message(meta)
 
     def close(self) -> None:
-        """Stop listening."""
+        """Close the listeners for task state changes."""
         self._listeners.close()
 
 

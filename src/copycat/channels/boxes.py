@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 from weakref import ref
 
 RECEIVERS_PER_STEP: Final = 64
+"""The maximum number of broadcast receivers that are woken in one iteration of the application's event loop."""
 RECEIVED_BYTES_PER_STEP: Final = 256 << 10
 """The maximum number of bytes that broadcast receivers decode in one iteration of the application's event loop."""
 

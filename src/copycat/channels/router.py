@@ -584,7 +584,7 @@ class Router:
 
 
 def owner_of(channel: str) -> str | None:
-    """Return the id of the process that owns a channel, or None if the channel is a queue."""
+    """Return the id of the process that owns a channel, or None for a named channel, which is backed by a queue."""
     name, mark, _ = channel.partition("!")
     return name.rpartition(".")[2] if mark else None
 

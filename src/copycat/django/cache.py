@@ -80,11 +80,11 @@ class Cache(BaseCache):
 
     It accepts these `OPTIONS`:
 
-    - `OPEN`: Additional arguments for `copycat.open`.
-    - `SOCKET_TIMEOUT`: The seconds that a request waits for an unreachable cluster.
-    - `LIMIT`: The maximum size of the cache on each member, in bytes.
-    - `PATH`: The path of the resource, to keep several caches in one location apart.
-    - `LIVE_COPY`: Whether each process reads from its own local copy of the cache.
+    - `"OPEN"`: Additional arguments for `copycat.open`.
+    - `"SOCKET_TIMEOUT"`: The seconds that a request waits for an unreachable cluster.
+    - `"LIMIT"`: The maximum size of the cache on each member, in bytes.
+    - `"PATH"`: The path of the resource, to keep several caches in one location apart.
+    - `"LIVE_COPY"`: Whether each process reads from its own local copy of the cache.
     """
 
     _forgiven: tuple[type[CopycatError], ...] = TROUBLE

@@ -70,7 +70,7 @@ GRANT: Final = 3  # id, seconds to live -> LeaseResponse
 REVOKE: Final = 4  # id -> LeaseResponse
 KEEP_ALIVE: Final = 5  # id -> LeaseResponse
 ANNOUNCE: Final = 6  # member, URLs
-LISTEN: Final = 7  # subscribe this handle to NEW_REVISION events
+LISTEN: Final = 7  # subscribe this handle to NEWS events
 UNLISTEN: Final = 8
 KEEP: Final = 9  # number of revisions to retain, or 0 for the default
 
@@ -602,7 +602,7 @@ class KeySpace:
             self._history.shrink()
 
     def changes(self, after: int) -> list[Any] | None:
-        """Return the changes after a revision, as `ChangeHistory.page` does."""
+        """Return one page of the changes that follow the revision `after`, or None if they were compacted."""
         return self._history.page(self.revision, b"", after)
 
     def skip(self, count: int) -> None:

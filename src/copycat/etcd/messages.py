@@ -682,7 +682,10 @@ def _is_within(request: RangeRequest, kv: KeyValue) -> bool:
 
 
 OPERATIONS_MAX: Final = 128
-"""The maximum number of comparisons, or of operations in a branch. A nested transaction gets the unused rest."""
+"""The maximum number of comparisons in a transaction, and of operations in each of its branches.
+
+For a nested transaction, the limit is reduced by the number that its parent uses.
+"""
 
 
 def check_request(request: RequestOp) -> None:

@@ -116,7 +116,7 @@ class _RangeSizes:
         self._known: dict[RangeRequest, tuple[RangeResponse, int]] = {}  # since the last write
 
     def measure(self, request: RangeRequest, read: Read) -> tuple[RangeResponse, int]:
-        """Return the response to a range without its records, and the number of bytes that they would add."""
+        """Return the response to a range without its records, and the encoded size that the records would add."""
         self._forget_changed()
         known = self._known.get(request)
         if known is None:
