@@ -6,10 +6,6 @@
 Importing this module registers the `copycat://` scheme with `limits`.
 """
 
-import copycat  # noqa: F401  # first: see there what happens if a file of this folder is run
-
-# isort: split
-
 from collections.abc import Mapping
 from contextlib import suppress
 from math import floor

@@ -7,10 +7,6 @@ Importing this module registers the `copycat://` scheme with Celery. The `celery
 point, even for users of other brokers, so the classes are loaded on first use.
 """
 
-import copycat  # noqa: F401  # first: see there what happens if a file of this folder is run
-
-# isort: split
-
 from typing import TYPE_CHECKING, Any
 
 import celery

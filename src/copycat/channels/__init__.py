@@ -3,10 +3,6 @@
 CHANNEL_LAYERS = {"default": {"BACKEND": "copycat.channels.Layer", "CONFIG": {"location": BASE_DIR / "data"}}}
 """
 
-import copycat  # noqa: F401  # first: see there what happens if a file of this folder is run
-
-# isort: split
-
 import logging
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

@@ -5,10 +5,6 @@ CACHES = {"default": {"BACKEND": "copycat.django.Cache", "LOCATION": BASE_DIR / 
 SESSION_ENGINE = "copycat.django"
 """
 
-import copycat  # noqa: F401  # first: see there what happens if a file of this folder is run
-
-# isort: split
-
 import django
 
 from copycat.django.apps import LockedCommand
