@@ -495,7 +495,7 @@ class CopycatChannel(virtual.Channel):
     def _lose(self, message: Payload) -> None:
         """Log a message whose large body is no longer stored, and mark its task as failed."""
         why = DecodeError("its large arguments are gone: its queue was purged, or it was set aside for 30 days")
-        _log.error("task %s is left out: %s", (message.get("headers") or {}).get("id"), why)
+        _log.error("task %s was skipped: %s", (message.get("headers") or {}).get("id"), why)
         if self._pool.is_of_worker:
             self._pool.fail(self.Message(message, channel=self), why)
 
@@ -695,8 +695,8 @@ def _keep_urls_whole(client: Any) -> None:
     if any(url.startswith(SCHEME) for url in client.alt):
         if rest := [url for url in client.alt if "://" not in url]:
             raise ConfigurationError(
-                f"{SETTING}: {rest[0]!r} follows a ; which parts URLs: write {SCHEME + rest[0]!r} if it is one, or %3B "
-                "for a ; in the name of a directory"
+                f"{SETTING}: {rest[0]!r} follows a ; which separates URLs: write {SCHEME + rest[0]!r} if it is a URL, "
+                "or %3B for a ; in the name of a directory"
             )
         client.alt = [url.removeprefix(SCHEME) for url in client.alt]
         client.cycle = client.failover_strategy(client.alt)

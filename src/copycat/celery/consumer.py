@@ -171,7 +171,7 @@ class Consumer:
                 except ClosedError:
                     return
                 except Exception as error:
-                    _log.info("what was set aside is looked for again: %s", error)
+                    _log.info("cannot check for tasks that were set aside, will retry: %s", error)
 
     def cancel(self, name: str) -> None:
         """Stop consuming a queue, and requeue its undelivered messages. Delivered messages stay reserved."""
@@ -273,7 +273,7 @@ class Consumer:
             _log.warning("a message of %s goes to another worker: %s", ", ".join(queues), error)
         except RetryableError as error:
             if job is None:
-                _log.info("asking for messages again in a moment: %s", error)
+                _log.info("cannot take messages, retrying in a moment: %s", error)
                 await self._pauses.pause()
         except ClosedError:
             return
@@ -281,7 +281,7 @@ class Consumer:
             if job is None:
                 self._fail(error)
                 return
-            _log.exception("a message of %s is not one of Celery's", ", ".join(queues))
+            _log.exception("a message in %s is not a valid Celery message", ", ".join(queues))
         finally:
             self._waiting.discard(current_task())
             self._next.pop(current_task(), None)

@@ -83,7 +83,7 @@ class Scheduler(beat.Scheduler):
             seconds: float = super().tick(*arguments, **options)
             return seconds
         except CopycatError as error:
-            _log.warning("nothing is sent by schedule just now: %s", error)
+            _log.warning("scheduled tasks cannot be sent at the moment: %s", error)
             self._heap = None  # Celery removes an entry from the heap before it calls `reserve`
             self._unsent = {}  # the active beat was affected by the same outage
             return ASK_SECONDS
@@ -108,7 +108,7 @@ class Scheduler(beat.Scheduler):
             try:
                 scope.__exit__(None, None, None)
             except CopycatError as error:
-                _log.info("another beat sends now: %s", error)
+                _log.info("this beat has lost the scheduler lock: %s", error)
 
     @property
     def _sent(self) -> DistributedMap[str, datetime]:

@@ -51,7 +51,7 @@ def shared_location(*, is_for_requests: bool = False) -> Location:
     for alias, cache in settings.CACHES.items():
         if cache.get("BACKEND") == BACKEND:
             return cache_location(alias, cache, is_for_requests=is_for_requests)
-    raise ConfigurationError(f'{SETTING} is not set: write {SETTING} = BASE_DIR / "data", or have a cache there')
+    raise ConfigurationError(f'{SETTING} is not set: write {SETTING} = BASE_DIR / "data", or add a Copycat cache')
 
 
 def cache_location(alias: str, cache: dict[str, Any], *, is_for_requests: bool = True) -> Location:
@@ -107,8 +107,8 @@ def _complaints(location: Location) -> Iterator[tuple[str, str]]:
         yield (
             "W001",
             (
-                f"{location.setting} is {str(directory)!r}, on {system}, which may not pass locks on: take one on "
-                "a local disk, or the URL of servers"
+                f"{location.setting} is {str(directory)!r}, on {system}, where file locks may not work across hosts: "
+                "use a directory on a local disk, or the URL of servers"
             ),
         )
     for name in ("MEDIA_ROOT", "STATIC_ROOT"):

@@ -204,7 +204,7 @@ class Cache(BaseCache):
         await self._reach(None, self._stale.remove, keys)
 
     def _miss(self, missed: T, error: Exception) -> T:
-        self._location.tell("the cache has no entries, or takes none", error)
+        self._location.tell("the cache has no entries to serve, or cannot store new ones", error)
         return missed
 
     def _key(self, key: Any, version: int | None) -> str:
@@ -337,7 +337,7 @@ class Cache(BaseCache):
     async def _split(self, entries: Any, put: Any, key: str, value: Any, lifetime: float | None) -> bool:
         """Write a large value in parts, and then store a reference to the parts under `key` by calling `put`."""
         if len(value) > (await entries.figures()).limit_bytes * 0.99:  # parts cost a little more than their bytes
-            raise TooLargeError("it would push out all other entries, and then itself")
+            raise TooLargeError("the value is too large for the size limit of the cache")
 
         async def refer(name: str) -> Any:
             try:

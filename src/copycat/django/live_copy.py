@@ -62,7 +62,7 @@ class LiveCopy:
             except ClosedError:
                 return
             except CopycatError as error:
-                _log.info("a live copy of the cache is tried again in a minute: %s", error)
+                _log.info("cannot load the live copy of the cache, retrying in a minute: %s", error)
                 await pauses.pause()
         self._newer[EVERYTHING] += 1  # bypass the copy until it contains the writes made so far
         self._copy = copy
@@ -153,6 +153,6 @@ class LiveCopy:
                 self._newer -= written
         except CopycatError as error:
             self._written += written
-            _log.info("what this process has written is read from the servers: %s", error)
+            _log.info("the live copy cannot catch up, so recently written keys are read from the servers: %s", error)
         finally:
             self._is_catching_up = False

@@ -296,5 +296,5 @@ def _stored_token(token: str | bytes) -> str:
 
 def _checked(name: str, seconds: T) -> T:
     if seconds is not None and not (isinstance(seconds, int | float) and 0 <= seconds < inf):
-        raise ConfigurationError(f"{name} of a lock is a number of seconds from 0 on, not {seconds!r}")
+        raise ConfigurationError(f"{name} of a lock must be a non-negative number of seconds, not {seconds!r}")
     return seconds

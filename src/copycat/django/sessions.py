@@ -63,7 +63,7 @@ def _ended_by_others() -> Iterator[None]:
     except TROUBLE:
         raise
     except Exception as error:
-        _log.info("a session begins again: %s", error)
+        _log.info("cannot load the session, starting a new one: %s", error)
 
 
 class SessionCache(Cache):

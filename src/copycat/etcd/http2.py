@@ -335,7 +335,7 @@ class GrpcConnection(asyncio.Protocol):
     def _look(self) -> None:
         """Ping an idle client, and disconnect it if it stays silent, so that its watches do not last forever."""
         if self._silences == 2:
-            _log.info("a client of etcd has vanished: %s", self._scope["client"])
+            _log.info("disconnecting an etcd client that does not respond to pings: %s", self._scope["client"])
             self.transport.abort()
             return
         if self._silences == 1:
@@ -374,7 +374,9 @@ class GrpcConnection(asyncio.Protocol):
             for event in self._h2.receive_data(data):
                 self._take(event)
         except ProtocolError as error:  # h2 has already queued a GOAWAY frame
-            _log.info("a client of etcd speaks no gRPC, and is hung up on: %s: %r", self._scope["client"], error)
+            _log.info(
+                "disconnecting an etcd client after an HTTP/2 protocol error: %s: %r", self._scope["client"], error
+            )
             self._close()
         else:
             self._write_soon()

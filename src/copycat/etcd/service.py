@@ -153,7 +153,7 @@ class EtcdService:
         if not (host in (None, "localhost", *self._hosts) or _is_numeric(host)):
             raise CallError(
                 Code.PERMISSION_DENIED,
-                f"this is not {host}: use an IP address, or have this name in --etcd-url or in Etcd(cc, urls=...)",
+                f"unknown host {host}: use an IP address, or add this name to --etcd-url or Etcd(cc, urls=...)",
             )
         if scope.get("scheme", "http") == "http" and not self._insecure and not is_near(scope):
             raise CallError(Code.PERMISSION_DENIED, "callers from other hosts need TLS, or Etcd(cc, insecure=True)")
@@ -254,7 +254,7 @@ INSTEAD: Final = {
     "auth": "callers are known by their certificates, not by passwords: use copycat grant and copycat revoke",
     "cluster": "use copycat member",
     "maintenance/transfer-leadership": "use copycat member",
-    "maintenance/hash": "members compare their states by themselves, and copycat status shows it",
+    "maintenance/hash": "members compare their states automatically, and copycat status shows the result",
     "maintenance/snapshot": "use copycat backup",
 }
 """The Copycat alternative to suggest for an unsupported RPC, keyed by a prefix of the RPC's name."""

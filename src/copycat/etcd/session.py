@@ -70,7 +70,7 @@ def open_beside(cc: Copycat, timeout: float | None) -> tuple[RaftClient, Copycat
     """
     client = cc._client
     if not isinstance(client, RaftClient):
-        raise ConfigurationError(f"etcd's gateway needs a Copycat that copycat.open made, not {cc!r}")
+        raise ConfigurationError(f"etcd's gateway needs a Copycat from copycat.open, not {cc!r}")
     another = client.another()
     return another, Copycat(another, timeout=timeout, namespace=cc._namespace.removesuffix("/"))
 
@@ -115,7 +115,7 @@ class StoreSession:
                 await store.keep(revisions)
                 return
             except NotYetSupportedError as error:
-                _log.warning("the length of history is not set yet: %s", error)
+                _log.warning("cannot set the history length yet: %s", error)
             except (RetryableError, IndeterminateError, TimeoutError):
                 pass
             await asyncio.sleep(UPGRADE_SECONDS)
@@ -153,9 +153,7 @@ class StoreSession:
             return await start(store)
         except TimeoutError:
             if not self.is_led:
-                self._give_up(
-                    store, "there is no leader, and requests have timed out: what was not delivered is given up"
-                )
+                self._give_up(store, "there is no leader, and requests have timed out: dropping undelivered requests")
             raise
         except UnknownResourceError:
             await self._missed(store)
@@ -163,7 +161,7 @@ class StoreSession:
 
     async def _missed(self, store: EtcdStore) -> None:
         """Replace the session after the cluster has reported that the store does not exist."""
-        self._give_up(store, f"a client has deleted {PATH!r} with all keys: clients of etcd begin again with none")
+        self._give_up(store, f"a client has deleted {PATH!r} with all keys: etcd clients now see an empty store")
 
     def _give_up(self, store: EtcdStore, why: str) -> None:
         """Log `reason` and start replacing the session, unless it was already replaced since `store` was obtained."""
@@ -256,7 +254,7 @@ class CallerSession(StoreSession):
         await self._gateway.call(EtcdStore.size)
         if self._gateway._store is self._seen:
             raise PermissionDeniedError(f"no right {place_of(PATH)}")
-        self._give_up(store, f"{PATH!r} was made again")
+        self._give_up(store, f"{PATH!r} was deleted and created again")
 
     async def check(self) -> None:
         """Verify that the caller may still read the store.

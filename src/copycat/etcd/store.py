@@ -134,7 +134,7 @@ class EtcdStore(Resource, machine=EtcdMachine):
                 continue  # the revision of the first page was compacted, so start again
             return RangeResponse(first.revision, *arrange(request, kvs, page.more), first.count)
         raise OverloadedError(
-            f"range on {self.path!r}: too much changes while so many records are read: ask for less at a time"
+            f"range on {self.path!r}: the store changes too fast to read this many records: ask for less at a time"
         )
 
     def put(self, request: PutRequest, *, timeout: Timeout = ...) -> Future[PutResponse]:
