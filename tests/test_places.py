@@ -193,7 +193,7 @@ def test_a_path_that_was_put_into_a_url_as_it_is_is_found_by_its_folder(tmp_path
 
 
 @pytest.mark.parametrize(
-    ("text", "place"),
+    ("text", "expected"),
     [
         ("copycat://h1:5001", ("h1:5001",)),
         ("copycat://h1:5001/", ("h1:5001",)),
@@ -210,14 +210,14 @@ def test_a_path_that_was_put_into_a_url_as_it_is_is_found_by_its_folder(tmp_path
         ("copycat://h1:5001/магазин", ("h1:5001", "/магазин")),
     ],
 )
-def test_a_url_names_the_same_servers_at_each_door(text: str, place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_url_names_the_same_servers_at_each_door(text: str, expected: Place, monkeypatch: pytest.MonkeyPatch) -> None:
     found = {door: read(text, monkeypatch) for door, read in (FOR_ALL | FOR_URLS).items()}
-    if place[-1][0] != "/":
+    if expected[-1][0] != "/":
         found["COPYCAT_MEMBERS"] = commanded(text, monkeypatch)
         found["COPYCAT_MEMBERS, addresses"] = commanded(
             text.removeprefix("copycat://").partition("?")[0].rstrip("/"), monkeypatch
         )
-    assert found == dict.fromkeys(found, place)
+    assert found == dict.fromkeys(found, expected)
 
 
 @pytest.mark.parametrize(

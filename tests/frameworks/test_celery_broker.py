@@ -294,7 +294,7 @@ def test_a_worker_gets_its_next_task_when_the_end_of_the_last_is_stored(
 
 
 @pytest.mark.parametrize(
-    ("worker", "room"),
+    ("worker", "expected"),
     [
         (Celery(1), 1),
         (Celery(1, waiting=3), 4),
@@ -305,10 +305,10 @@ def test_a_worker_gets_its_next_task_when_the_end_of_the_last_is_stored(
         (None, inf),
     ],
 )
-def test_a_worker_has_room_for_the_tasks_of_its_pool(worker: Celery | None, room: float) -> None:
+def test_a_worker_has_room_for_the_tasks_of_its_pool(worker: Celery | None, expected: float) -> None:
     receiver = kombu.Consumer(None, [], on_decode_error=worker and worker.on_decode_error)
 
-    assert Pool(receiver._receive_callback).room == room
+    assert Pool(receiver._receive_callback).room == expected
 
 
 def test_a_queue_with_priorities_gives_the_most_urgent_first(connect: Connect) -> None:
