@@ -173,8 +173,7 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
                 count += number
         return oldest, min(count, limit)
 
-    # -- sliding window: the current window plus a weighted share of the previous window
-    # ---------------------------------
+    # -- sliding window: the current window plus a weighted share of the previous window -------------------------------
 
     def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         """Record hits in a sliding window unless they exceed `limit`. Return whether they were recorded."""

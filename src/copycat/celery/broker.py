@@ -592,8 +592,7 @@ class CopycatTransport(virtual.Transport):
         """Return the URL unchanged, for logging. Copycat URLs contain no password to mask."""
         return uri
 
-    # -- receiving, on any thread
-    # ----------------------------------------------------------------------------------------
+    # -- receiving, on any thread --------------------------------------------------------------------------------------
 
     def arrive(self, arrived: Arrived) -> None:
         """Queue a received message for delivery on the worker's thread, and wake that thread."""
@@ -611,8 +610,7 @@ class CopycatTransport(virtual.Transport):
             with suppress(BlockingIOError, OSError):  # the pipe is full, or the connection is closed
                 os.write(bell[1], b"!")
 
-    # -- delivering, on the worker's thread
-    # ------------------------------------------------------------------------------
+    # -- delivering, on the worker's thread ----------------------------------------------------------------------------
 
     def drain_events(self, connection: Any, timeout: float | None = None) -> None:
         """Wait for a message, and deliver it."""

@@ -462,7 +462,7 @@ class Router:
                 _log.info("channel %s has left %s: %s", channel, ", ".join(ended), reason)
             await self._count_work(1 + 10 * len(ended))  # closing a listener sends a command
 
-    # -- events, on Copycat's event loop ------------------------------------------------------------------
+    # -- events, on Copycat's event loop -------------------------------------------------------------------------------
 
     def _enqueue(self, handler: Callable[..., Awaitable[object]], *arguments: Any) -> None:
         self._is_idle = False

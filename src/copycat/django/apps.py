@@ -66,8 +66,7 @@ def cache_location(alias: str, cache: dict[str, Any], *, is_for_requests: bool =
     return Location(cache.get("LOCATION", ""), options.get("OPEN"), setting=setting, patience=patience)
 
 
-# -- system checks, which run for `manage.py check` and at every start
-# ---------------------------------------------------
+# -- system checks, which run for `manage.py check` and at every start -------------------------------------------------
 
 
 def check_locations(app_configs: Any = None, **options: Any) -> list[Any]:

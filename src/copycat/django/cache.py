@@ -104,8 +104,7 @@ class Cache(BaseCache):
         reverse = params.get("REVERSE_KEY_FUNCTION")
         self._reverse_key: Callable[[str], Any] | None = reverse and get_key_func(reverse)
 
-    # -- running operations
-    # ----------------------------------------------------------------------------------------------
+    # -- running operations --------------------------------------------------------------------------------------------
 
     def _entries(self) -> Any:
         """Return the asynchronous handle of the cache, or its `LiveCopy` wrapper. Calls must run on Copycat's loop."""
@@ -384,8 +383,7 @@ class Cache(BaseCache):
         parts: Any = self._look(keys) or {}
         return b"".join(parts.values()) if len(parts) == len(keys) else None
 
-    # -- Django's cache API, synchronous and asynchronous
-    # ----------------------------------------------------------------
+    # -- Django's cache API, synchronous and asynchronous --------------------------------------------------------------
 
     def add(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         name = self._key(key, version)
@@ -555,8 +553,7 @@ class Cache(BaseCache):
     async def aclear(self) -> None:
         await self._acall(self._clear)
 
-    # -- extensions from django-redis
-    # ------------------------------------------------------------------------------------
+    # -- extensions from django-redis ----------------------------------------------------------------------------------
 
     def keys(self, search: str, version: int | None = None) -> list[str]:
         """Return the keys that match a glob pattern with `*`, `?` and `[a-c]`. A backslash escapes a wildcard."""

@@ -364,8 +364,7 @@ class GrpcConnection(asyncio.Protocol):
         self._tasks.cancel_all()
         self.transport.close()
 
-    # -- receiving
-    # -------------------------------------------------------------------------------------------------------
+    # -- receiving -----------------------------------------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
         self._silences = 0
@@ -468,8 +467,7 @@ class GrpcConnection(asyncio.Protocol):
                 self._h2.increment_flow_control_window(size, stream.id)
                 self._write_soon()
 
-    # -- sending
-    # ---------------------------------------------------------------------------------------------------------
+    # -- sending -------------------------------------------------------------------------------------------------------
 
     async def _answer(self, stream: GrpcStream) -> None:
         try:

@@ -384,8 +384,7 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
         ids = sorted(self._leases, key=lambda id_: self._leases[id_].due)
         return encode_message(LeasesResponse(self._keys.revision, tuple(ids)))
 
-    # -- history and change notifications
-    # --------------------------------------------------------------------------------
+    # -- history and change notifications ------------------------------------------------------------------------------
 
     def _compact(self, commit: Commit, revision: int) -> bytes | int:
         if revision.__class__ is not int:
@@ -580,8 +579,7 @@ class KeySpace:
         self._new.clear()
         return True
 
-    # -- history
-    # ---------------------------------------------------------------------------------------------------------
+    # -- history -------------------------------------------------------------------------------------------------------
 
     @property
     def compacted(self) -> int:

@@ -409,7 +409,7 @@ def message_decoder(kind: type[M]) -> Callable[[bytes], M]:
     return read
 
 
-# -- messages that only clients send ---------------------------------------------------------------------------------
+# -- messages that only clients send -----------------------------------------------------------------------------------
 
 
 class MalformedError(UsageError):
@@ -678,7 +678,7 @@ def _is_within(request: RangeRequest, kv: KeyValue) -> bool:
     ) and request.min_create_revision <= kv.create_revision <= (request.max_create_revision or kv.create_revision)
 
 
-# -- validation that needs no stored data ----------------------------------------------------------------------------
+# -- validation that needs no stored data ------------------------------------------------------------------------------
 
 
 OPERATIONS_MAX: Final = 128

@@ -271,8 +271,7 @@ class EtcdStore(Resource, machine=EtcdMachine):
         """Return the total size of all keys and values."""
         return self.query(machine.SIZE, timeout=timeout, decode=_size, what="size")
 
-    # -- sending requests
-    # ------------------------------------------------------------------------------------------------
+    # -- sending requests ----------------------------------------------------------------------------------------------
 
     def _write(self, request: RequestOp, decode: Callable[[Any], R], what: str, timeout: Timeout) -> Future[R]:
         check_request(request)
