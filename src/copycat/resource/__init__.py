@@ -1,9 +1,11 @@
-"""Resources, which programs share by path, and all that authors of resources use.
+"""The API for writing resources, which are replicated objects that programs share by path.
 
-A resource of your own is a StateMachine, which runs on the servers, with methods that are `command` or `query`. If
-programs need more than these, it also has a Resource class, which they hold. The shipped resources use nothing else. On
-the servers: `StateMachine`, `Executor`, `Commit`, `Session`, `Scheduled`. In programs: `Resource`. In both: `Command`
-and `Query` classes, or plain operation ids.
+A custom resource is a StateMachine, which runs on the servers, with methods decorated with `command` or `query`. If
+programs need more than these methods, the resource also has a Resource class, whose instances are the programs'
+handles. The built-in resources use only this API.
+
+Code on the servers uses `StateMachine`, `Executor`, `Commit`, `Session` and `Scheduled`. Code in programs uses
+`Resource`. Both sides share `Command` and `Query` classes, or plain operation ids.
 """
 
 from typing import TYPE_CHECKING
@@ -35,7 +37,7 @@ if TYPE_CHECKING:
     from copycat.resource.resource import Resource, ResourceContext, Timeout
     from copycat.resource.state import Audience, iter_parts, rows, section
     from copycat.resource.subscription import OnEnd, OnGap, Subscription, hand_over
-else:  # see `load_later` for why these are not imported here
+else:  # `load_later` explains why these imports are lazy
     __getattr__ = load_later(
         __name__,
         {

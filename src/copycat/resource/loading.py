@@ -1,4 +1,4 @@
-"""Finds the state machines that a server allows, from its `resources` argument."""
+"""Resolves a server's `resources` argument to the state machine classes that the server can run."""
 
 import importlib
 from collections.abc import Iterable
@@ -15,11 +15,14 @@ MODULE_LIST = "COPYCAT_RESOURCES"
 
 @at_fault("resources")
 def machines_of(resources: Iterable[Any]) -> list[type[StateMachine]]:
-    """The state machine classes of `resources`: Resource classes (`DistributedMap`, `DistributedMap[str, int]`) or
-    StateMachine classes (`Bank`), in order, each once.
+    """Return the state machine classes of `resources`, in order and without duplicates.
 
-    Raises ConfigurationError for anything else, for a state machine without a name, and for two different classes of
-    one name and version.
+    Args:
+        resources: Resource classes, such as `DistributedMap` or `DistributedMap[str, int]`, or StateMachine classes.
+
+    Raises:
+        ConfigurationError: If an item is neither, if a state machine has no name, or if two different classes have the
+            same name and version.
     """
     machines: dict[tuple[str, int], type[StateMachine]] = {}
     for resource in resources:
@@ -35,10 +38,14 @@ def machines_of(resources: Iterable[Any]) -> list[type[StateMachine]]:
 
 @at_fault("resources")
 def load_resources(where: str) -> list[Any]:
-    """The classes `where` names: one, as `package.module:Class`, or those in a module's COPYCAT_RESOURCES, as
-    `package.module`.
+    """Import and return the resource classes that `where` names.
 
-    Raises ConfigurationError when the module cannot be imported or does not hold them.
+    Args:
+        where: Either `package.module:Class` for a single class, or `package.module` for all classes in that module's
+            COPYCAT_RESOURCES.
+
+    Raises:
+        ConfigurationError: If the module cannot be imported, or does not define the name.
     """
     module_name, _, name = where.partition(":")
     if not module_name:
@@ -55,7 +62,7 @@ def load_resources(where: str) -> list[Any]:
 
 
 def resources_in(*modules: ModuleType) -> tuple[type[Resource], ...]:
-    """The Resource classes that the modules export, in their `__all__`."""
+    """Return the Resource classes that the modules export in `__all__`."""
     exported = [getattr(module, name) for module in modules for name in module.__all__]
     return tuple(each for each in exported if isinstance(each, type) and issubclass(each, Resource))
 

@@ -1,7 +1,7 @@
-"""The operations of target 0: the catalog, which maps paths to resources.
+"""The operation ids of the catalog, the state machine that maps paths to resources.
 
-Every other target is a resource. Its id is the log index of the command that created it, so ids grow and are never
-reused. Operation ids are never reused, either.
+The catalog is target 0, and every other target is a resource. A resource's id is the log index of the command that
+created it, so ids increase and are never reused. Operation ids are never reused either.
 """
 
 from typing import Any, Final
@@ -10,28 +10,34 @@ from copycat.errors import ConfigurationError, ResourceTypeError, SerializationE
 
 CATALOG: Final = 0
 
-CREATE: Final = 1  # path, type name, type version, encoding version -> the entry, made now or found
-DELETE: Final = 2  # path, resource id or 0 for whichever is there -> whether one was deleted
-TOGETHER: Final = 3  # operations, encoded -> the result of each; or, with none done, why not, by place: see `together`
+CREATE: Final = 1  # path, type name, type version, encoding version -> the new or existing entry
+DELETE: Final = 2  # path, resource id (0 matches any) -> whether a resource was deleted
+# Runs encoded operations atomically. Returns the list of their results or, if none ran, a dict of refusals by position.
+# See `Together` in the manager.
+TOGETHER: Final = 3
 
-GET: Final = 16  # path -> the entry: [resource id, type name, type version, encoding version]; None without one
+GET: Final = 16  # path -> [resource id, type name, type version, encoding version], or None
 EXISTS: Final = 17  # path -> bool
-PATHS: Final = 18  # prefix, type name or None, after, limit -> that many paths, in order, after `after`
-LIST: Final = 19  # prefix, after, limit -> as PATHS, of every type, each as [path, *entry]
-SESSIONS: Final = 20  # after, limit, part of a name -> so many after the id `after`, as [id, timeout in ms, name]
-SOME_SESSIONS: Final = 21  # ids -> as SESSIONS, of those that are open; none to who may not administer
-RIGHTS: Final = 22  # paths -> for each, the rights that the caller has there while permissions are on
+PATHS: Final = 18  # prefix, type name or None, after, limit -> up to `limit` sorted paths after `after`
+LIST: Final = 19  # prefix, after, limit -> like PATHS for all types, with [path, *entry] items
+# after, limit, substring of a name -> up to `limit` of [id, timeout in ms, name], after the id `after`.
+SESSIONS: Final = 20
+SOME_SESSIONS: Final = 21  # ids -> like SESSIONS, for those that are open; empty without the ADMINISTER right
+RIGHTS: Final = 22  # paths -> the caller's rights at each path, when permissions are enabled
 
 PATH_BYTES_MAX: Final = 512
-PAGE_MAX: Final = 1000  # paths in one answer, which keeps it well within a frame
+PAGE_MAX: Final = 1000  # paths per response, which keeps it well within a frame
 
-Entry = list[Any]  # as GET answers it; a list because it travels as one
+Entry = list[Any]  # the result of GET; a list, because it is sent as a list
 
 
 def check_path(path: object) -> str:
-    """The path, if it can be one: text, not empty, at most 512 bytes of UTF-8.
+    """Validate a resource path and return it.
 
-    Raises SerializationError for what is not text, ConfigurationError when empty, TooLargeError when too long.
+    Raises:
+        SerializationError: If the path is not a string that UTF-8 can encode.
+        ConfigurationError: If the path is empty.
+        TooLargeError: If the path is longer than 512 bytes in UTF-8.
     """
     if not isinstance(path, str):
         raise SerializationError(f"a path is a str, not {type(path).__name__}: {path!r}")
@@ -51,7 +57,7 @@ def check_path(path: object) -> str:
 
 
 def check_type(entry: Entry, path: str, type_name: str, type_version: int) -> None:
-    """Raise ResourceTypeError unless the entry at `path` is of this type."""
+    """Raise ResourceTypeError unless the catalog entry has the given type name and version."""
     if entry[1:3] != [type_name, type_version]:
         raise ResourceTypeError(
             f"path {path!r} holds a {entry[1]!r} of version {entry[2]}, not a {type_name!r} of version {type_version}"

@@ -1,11 +1,11 @@
-"""Parts of state machines: pieces of a snapshot, numbers, last changes and listeners.
+"""Building blocks for state machines: snapshot parts, 64-bit arithmetic, change history and listeners.
 
-The many entries of a state travel as the parts of its snapshot: some rows in each, one after the other in a flat list,
-which is what is encoded and decoded the fastest.
+A snapshot stores a large state as a sequence of parts. Each part is a flat list that concatenates several rows, because
+a flat list is the fastest form to encode and decode.
 
     def snapshot(self) -> Iterable[Any]:
         return chain(
-            section("entries", iter_parts(self._executor.copy(self._entries))),  # replaced, never changed
+            section("entries", iter_parts(self._executor.copy(self._entries))),  # values are never mutated
             section("lifetimes", self._lifetimes.snapshot(self._executor)),
         )
 
@@ -36,15 +36,18 @@ from copycat.raft.protocol.state_machine import GAP, Commit, Derived, Executor, 
 T = TypeVar("T")
 
 PART_BYTES: Final = 16 << 10
-"""About how large a part becomes: small enough to be encoded between two turns, large enough to be few."""
+"""The target size of a snapshot part.
 
-ROW_BYTES: Final = 16  # counted for each row, whatever it holds
+A part is small enough to encode between two event-loop iterations, but large enough to keep the number of parts low.
+"""
+
+ROW_BYTES: Final = 16  # the estimated overhead of each row
 
 
 def iter_parts(entries: Iterable[tuple[Any, ...]]) -> Iterator[list[Any]]:
-    """Parts of a snapshot: `entries` one after the other in flat lists, made as they are asked for.
+    """Lazily group `entries` into snapshot parts, each a flat list of consecutive rows.
 
-    What `entries` goes over must not change meanwhile.
+    The collection behind `entries` must not change during the iteration.
     """
     part: list[Any] = []
     size = 0
@@ -63,32 +66,41 @@ def iter_parts(entries: Iterable[tuple[Any, ...]]) -> Iterator[list[Any]]:
 
 
 def rows(part: list[Any], width: int) -> Iterator[tuple[Any, ...]]:
-    """The entries, of `width` members each, of one part. Raises ValueError when it holds no whole number of them."""
+    """Split a flat snapshot part into tuples of `width` items.
+
+    Raises:
+        ValueError: If the length of the part is not a multiple of `width`.
+    """
     members = iter(part)
     return zip(*[members] * width, strict=True)
 
 
 def section(name: str, parts: Iterable[T]) -> Iterator[tuple[str, T]]:
-    """These parts, each with a name, for snapshots that are made of several things."""
+    """Tag each snapshot part with `name`, for a snapshot that consists of several sections."""
     return ((name, part) for part in parts)
 
 
 NUMBER_MIN: Final = -(1 << 63)
 NUMBER_MAX: Final = (1 << 63) - 1
-"""State machines add to whole numbers of 64 bits, as every system has them."""
+"""The largest counter value. Counters are signed 64-bit integers, which every system supports."""
 
-NUMBER_BYTES_MAX: Final = 9  # of canonical bytes of 64 bits
+NUMBER_BYTES_MAX: Final = 9  # the encoded size of a 64-bit integer
 
 
 def check_number(number: Any) -> int:
-    """The number, for a call. Raises ConfigurationError unless it is an int of 64 bits."""
+    """Validate a caller's argument and return it. Raise ConfigurationError unless it is a 64-bit int."""
     if number.__class__ is not int or not NUMBER_MIN <= number <= NUMBER_MAX:
         raise ConfigurationError(f"a counter takes an int of 64 bits, not {number!r}")
     return int(number)
 
 
 def sum_of(there: int, number: int) -> int:
-    """Add a number to what is there, in a state machine. Raises TypeError, and ValueError for what has more bits."""
+    """Add `number` to a counter's current value, inside a state machine.
+
+    Raises:
+        TypeError: If `number` is not an int.
+        ValueError: If the sum does not fit in 64 bits.
+    """
     if number.__class__ is not int:
         raise TypeError("a counter counts whole numbers")
     if not NUMBER_MIN <= there + number <= NUMBER_MAX:
@@ -97,11 +109,13 @@ def sum_of(there: int, number: int) -> int:
 
 
 def number_in(value: bytes) -> int:
-    """Decode canonical bytes, if they are a number that can be added to. Raises TypeError for anything else."""
+    """Decode a stored value as an integer that can be incremented, or raise TypeError if it is not one."""
     try:
         found = msgspec.msgpack.decode(value) if len(value) <= NUMBER_BYTES_MAX else None
     except msgspec.DecodeError as error:
-        if "UTF-8" in str(error):  # from 0.23 on; members may have others, and are to keep the same result
+        # Msgspec 0.23 and later raise DecodeError for invalid UTF-8. Members may run different msgspec versions but
+        # must produce the same result, so raise the error of the earlier versions.
+        if "UTF-8" in str(error):
             raise UnicodeDecodeError("utf-8", value, 0, len(value), "no text") from None
         raise
     if found.__class__ is not int:
@@ -110,33 +124,38 @@ def number_in(value: bytes) -> int:
 
 
 NOW: Final = -1
-"""Asks for the last index of all instead of changes."""
+"""A special value of `after` that requests the latest log index instead of a page of changes."""
 
 COUNT_MAX: Final = 10_000
 BYTES_MAX: Final = 8 << 20
-"""How many changes are kept, and how many bytes of them, unless the owner decides; and at most of one index, for which
-an answer has room. These numbers are part of the replicated behaviour."""
+"""The default limits on the number and total size of the changes that a ChangeHistory retains.
+
+They also limit the changes at a single log index, which must fit in one response. These numbers are part of the
+replicated behaviour.
+"""
 
 PAGE_COUNT: Final = 1000
 PAGE_BYTES: Final = 256 << 10
-"""An answer ends with the index that reaches either."""
+"""The limits on a page of changes. A page ends after the log index at which it reaches either limit."""
 
 Change = tuple[int, bytes, bytes | None, bytes | None]
-"""Index, key, old value, new value; None: there is none."""
+"""A change as (log index, key, old value, new value). None means that the key had, or has, no value."""
 
 
 class ChangeHistory:
-    """The last changes of a state machine, kept on the servers for programs that must miss none.
+    """The recent changes of a state machine, retained on the servers so that watchers miss none.
 
-    Events only say that there is something new, and clients then ask for it here. So a client that was away or is slow
-    catches up with the same questions as any other, and unread changes cannot end a session.
+    Events only announce that there are new changes, and clients then query this history for them. A client that was
+    disconnected or is slow therefore catches up with the same queries as any other client, and unread changes cannot
+    end a session.
 
-    Here is every change after the index `start`, and none up to it: what one index changed is here, or gone, as a
-    whole.
+    The history contains exactly the changes after the log index `start`. The changes at one index are retained or
+    discarded together.
 
     Args:
-        is_wanted: whether a watcher has asked for changes to be kept since this was last set to False.
-        is_limited: whether what is more than COUNT_MAX and BYTES_MAX is forgotten; else the owner calls `forget`.
+        is_wanted: Whether a watcher has requested the history since this flag was last cleared.
+        is_limited: Whether changes beyond HISTORY_CHANGES_MAX and HISTORY_BYTES_MAX are discarded automatically. If
+            not, the owner calls `discard_through`.
     """
 
     def __init__(self, start: int, is_wanted: bool = True, *, is_limited: bool = True) -> None:
@@ -147,20 +166,20 @@ class ChangeHistory:
         self._size = 0
 
     def add(self, index: int, key: bytes, old: bytes | None, new: bytes | None) -> None:
-        """A change at `index`, the last one or a later one."""
+        """Record a change. `index` must not be lower than the index of the previous change."""
         self._changes.append((index, key, old, new))
         self._size += _size(key, old, new)
         if self.is_limited:
             self.shrink()
 
     def shrink(self) -> None:
-        """Forget what is more than COUNT_MAX and BYTES_MAX."""
+        """Discard the oldest changes until the history is within its count and size limits."""
         changes = self._changes
         while len(changes) > COUNT_MAX or self._size > BYTES_MAX:
             self.forget(changes[0][0])
 
     def forget(self, index: int) -> None:
-        """Keep only what changed after `index`."""
+        """Discard all changes up to and including `index`."""
         changes = self._changes
         self.start = max(self.start, index)
         while changes and changes[0][0] <= index:
@@ -168,31 +187,38 @@ class ChangeHistory:
 
     @property
     def last(self) -> int:
-        """The index of the last change that is kept; 0 if there is none."""
+        """The log index of the newest retained change, or 0 if the history is empty."""
         return self._changes[-1][0] if self._changes else 0
 
     def behind(self, index: int) -> Iterator[Change]:
-        """Yield the changes after `index`, the latest first."""
+        """Iterate over the changes after `index`, newest first."""
         return islice(reversed(self._changes), self._count_after(index))
 
     def _count_after(self, index: int) -> int:
         return len(self._changes) - bisect_right(self._changes, index, key=itemgetter(0))
 
     def _after(self, index: int) -> Iterable[Change]:
-        """The changes after `index`, in order: at once for the few latest, which are asked for most."""
+        """Iterate over the changes after `index`, oldest first.
+
+        The common request for only the latest few changes does not scan the older ones.
+        """
         count = self._count_after(index)
         if count > PAGE_COUNT:
             return islice(self._changes, len(self._changes) - count, None)
         return reversed(list(islice(reversed(self._changes), count)))
 
     def page(self, now: int, prefix: bytes, after: int) -> list[Any] | None:
-        """Return the changes since `after` under keys that begin with `prefix`, in order: the index up to which this is
-        all, whether there is more, then the members of each change. None: not all of it is here.
+        """Return one page of the changes after the index `after` whose keys start with `prefix`.
 
         Args:
-            now: the last index of all.
+            now: The latest log index.
+
+        Returns:
+            A flat list: the index up to which the page is complete, whether more changes follow, and then the four
+            fields of each change, in order. None if the history does not cover all changes after `after`.
         """
-        if not self.start <= after <= now:  # after the last index: it is that of another cluster
+        # An index beyond `now` comes from another cluster.
+        if not self.start <= after <= now:
             return None
         page: list[Any] = [now, False]
         size = 0
@@ -208,19 +234,22 @@ class ChangeHistory:
         return page
 
     def snapshot(self) -> Iterator[tuple[str, list[Any]]]:
-        """Parts of a snapshot, as of now: "history" is what makes this again, "changes" are for `restore`."""
+        """Return snapshot parts: "history" has the constructor's arguments, and "changes" parts go to `restore`."""
         return chain(
             section("history", [[self.start, self.is_wanted]]), section("changes", iter_parts(self._changes.copy()))
         )
 
     def restore(self, part: list[Any]) -> None:
-        """Take one part of the changes, in its order."""
+        """Load one "changes" part of a snapshot. Parts must be loaded in order."""
         for change in rows(part, 4):
             self.add(*change)
 
 
 def fit_in_an_answer(count: int, size: int) -> bool:
-    """Whether `count` changes of one index with `size` bytes, which no answer parts, are few and small enough."""
+    """Return whether `count` changes with a total of `size` bytes fit in a single response.
+
+    The changes at one log index are never split across responses.
+    """
     return count <= COUNT_MAX and size <= BYTES_MAX
 
 
@@ -232,23 +261,26 @@ Handle = tuple[int, int]  # session id, instance
 
 
 class _Topics(dict[int, dict[tuple[Hashable, int], None]], Derived):
-    """session -> its topics, with the instance: `by_topic` by session, in whatever order."""
+    """A reverse index of `Audience.by_topic`: each session id's (topic, instance) pairs, in arbitrary order."""
 
 
 class Audience(StatePart):
-    """The handles that listen to a resource, by topic: one kind of event, say, or one kind and one key.
+    """The handles that listen to a resource, grouped by topic.
 
-    A handle registers with the state machine, by a command, for what its `Subscription` is about. The state machine
-    publishes to registered handles, and forgets those whose session ends.
+    A topic is any hashable value, such as an event type, or an event type and a key. A handle submits a command to
+    register for the topic of its `Subscription`. The state machine publishes events to the registered handles, and
+    removes a handle when its session ends.
 
-    Annotate the attribute, as in `listeners: Audience`. Then sessions that end leave by themselves, and it is in
-    snapshots. A machine with a `snapshot` of its own calls `leave`, `snapshot` and `restore`.
+    If you annotate the attribute, as in `listeners: Audience`, ended sessions are removed automatically, and the
+    audience is included in snapshots. A machine that overrides `snapshot` must call `leave`, `snapshot` and `restore`
+    itself.
 
-    `by_topic` is for looking: `if audience.by_topic` is the cheapest way to learn whether any handle listens.
+    Treat `by_topic` as read-only. `if audience.by_topic` is the cheapest way to check whether any handle is listening.
 
     Args:
-        may_miss: whether a client that does not keep up may miss what is published: then its `Subscription` calls
-            `on_gap`, see `Executor.publish`. Otherwise its session ends, with everything that depends on it.
+        may_miss: Whether events may be dropped for a client that does not keep up, whose `Subscription` then calls
+            `on_gap`. If False, that client's session ends instead, with everything that depends on it. See
+            `Executor.publish`.
     """
 
     def __init__(self, *, may_miss: bool = False) -> None:
@@ -257,7 +289,7 @@ class Audience(StatePart):
         self._topics = _Topics()
 
     def add(self, commit: Commit, topic: Hashable) -> None:
-        """The handle of this commit listens; once, however often it says so."""
+        """Register the handle that sent `commit` for `topic`. Registering it again has no effect."""
         self._add(commit.session, commit.instance, topic)
 
     def _add(self, session: Session, instance: int, topic: Hashable) -> None:
@@ -265,7 +297,7 @@ class Audience(StatePart):
         self._topics.setdefault(session.id, {})[topic, instance] = None
 
     def remove(self, commit: Commit, topic: Hashable) -> None:
-        """The handle of this commit does not listen, or not any more."""
+        """Deregister the handle that sent `commit` from `topic`, if it is registered."""
         topics = self._topics.get(commit.session.id, {})
         if (topic, commit.instance) in topics:
             del topics[topic, commit.instance]
@@ -275,12 +307,12 @@ class Audience(StatePart):
 
     @found_sessions
     def leave(self, session: Session) -> None:
-        """The session has ended."""
+        """Remove all registrations of a session that has ended."""
         for topic, instance in self._topics.pop(session.id, ()):
             self._forget(topic, (session.id, instance))
 
     def publish(self, executor: Executor, topic: Hashable, event_id: int, *arguments: object) -> int:
-        """Tell every handle that listens to the topic, in the order they came. Returns how many there are."""
+        """Send an event to the handles registered for `topic`, in registration order, and return their number."""
         handles = self.by_topic.get(topic)
         if handles is None:
             return 0
@@ -288,9 +320,10 @@ class Audience(StatePart):
         return len(handles)
 
     def miss(self, executor: Executor) -> bool:
-        """Tell every handle, once, that it is not told of something, because that would be very much.
+        """Send each handle a single gap event in place of a very large number of individual events.
 
-        Returns whether that was done: not if a client among them is so old that it would not understand.
+        Returns:
+            Whether the gap event was sent. Nothing is sent if any listening client is too old to support gap events.
         """
         handles = {handle: session for each in self.by_topic.values() for handle, session in each.items()}
         if not all(session.hears_gaps for session in handles.values()):
@@ -299,18 +332,18 @@ class Audience(StatePart):
         return True
 
     def end(self, executor: Executor, event_id: int) -> None:
-        """Tell every handle, once, that nothing more will be published, and forget all."""
+        """Send each handle one final event with `event_id`, and remove all registrations."""
         executor.publish_to(dict.fromkeys(chain.from_iterable(self.by_topic.values())), event_id)
         self.by_topic.clear()
         self._topics.clear()
 
     def snapshot(self) -> Iterator[list[Any]]:
-        """Parts of a snapshot, as of now. Topics must be what a serializer encodes."""
+        """Return the current registrations as snapshot parts. The topics must be serializable."""
         handles = [(topic, *handle) for topic, handles in self.by_topic.items() for handle in handles]
         return iter_parts(handles)
 
     def restore(self, executor: Executor, part: list[Any]) -> None:
-        """Take one part, in its order, of those that `snapshot` made."""
+        """Load one of the parts that `snapshot` returned. Parts must be loaded in order."""
         for topic, session_id, instance in rows(part, 3):
             session = executor.session(session_id)
             if session is None:
