@@ -1,4 +1,4 @@
-"""Replicated collections."""
+"""Replicated maps, sets and caches."""
 
 from typing import TYPE_CHECKING
 
@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from copycat.collections.map import DistributedMap, MapWatch
     from copycat.collections.set import DistributedSet, SetChange, SetMirror, SetWatch
     from copycat.collections.watching import Listing, MapChange, MapMirror
-else:  # a program loads what it uses
+else:  # import each module only when it is first used
     __getattr__ = load_later(
         __name__,
         {
