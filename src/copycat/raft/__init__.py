@@ -1,8 +1,9 @@
-"""Raft: consensus, sessions and state machines, usable without the resource layer.
+"""The Raft layer: consensus, sessions and state machines. It can be used without the resource layer.
 
-servers = [RaftServer(member, members, Bank, storage=Storage(directory)) for …]
-async with RaftClient(members) as client:
-    await client.submit(Deposit("ann", 5))
+Example:
+    servers = [RaftServer(member, members, Bank, storage=Storage(directory)) for …]
+    async with RaftClient(members) as client:
+        await client.submit(Deposit("ann", 5))
 """
 
 from typing import TYPE_CHECKING

@@ -1,7 +1,7 @@
-"""Questions to servers that need no session: the status of one or all, changes of members, and administration.
+"""Requests to servers that need no session: status queries, membership changes and admin commands.
 
-Each question has a connection of its own. A change is repeated, at one server after another, until its outcome is
-certain. A change that was made already counts as done, so repeating does no harm.
+Each request uses its own connection. A change is retried, at one server after another, until its outcome is certain. A
+change that was already made counts as a success, so retrying is safe.
 """
 
 import asyncio
@@ -50,9 +50,10 @@ HELLO = encode_hello(Hello(role="client"))
 
 @asynccontextmanager
 async def dialling(transport: Transport | None, tls: TlsSource | None = None) -> AsyncIterator[Transport]:
-    """The transport that dials servers: this one, or else TCP with this `tls`, until the end of the block.
+    """Provide `transport`, or a temporary TCP transport with `tls` if it is None, for an `async with` block.
 
-    Raises ConfigurationError for a `tls` that cannot be used.
+    Raises:
+        ConfigurationError: When `tls` cannot be used.
     """
     used = TcpTransport(tls=tls) if transport is None else transport
     try:
@@ -63,19 +64,24 @@ async def dialling(transport: Transport | None, tls: TlsSource | None = None) ->
 
 
 def in_words(seconds: float) -> str:
-    """Write what is left of a time as people do: 4 for 3.9948."""
+    """Format a duration for a message, rounded to a tenth of a second. For example, 3.9948 becomes "4"."""
     return f"{round(seconds, 1) or seconds:g}"
 
 
 async def ask_status(
     transport: Transport, address: Address, timeout: float, details: Details | None = None
 ) -> dict[str, Any]:
-    """Ask the server at `address` about itself, within `timeout` seconds.
-
-    Raises: ConnectError, HandshakeError, ProtocolError, QueryTimeoutError, ClosedError.
+    """Request the status of the server at `address`, waiting up to `timeout` seconds.
 
     Args:
-        details: what it is to add.
+        details: The optional status sections to include.
+
+    Raises:
+        ConnectError: When the connection fails or is closed.
+        HandshakeError: When the server rejects the handshake.
+        ProtocolError: When the response is malformed.
+        QueryTimeoutError: When the server does not respond in time.
+        ClosedError: When the transport is closed.
     """
     question = HEADER_STATUS.pack(Tag.STATUS, REQUEST) + (b"" if details is None else encode_msgpack(details))
     answer = await _ask(transport, address, question, Tag.STATUS_ANSWER, timeout)
@@ -87,25 +93,26 @@ async def ask_status(
 
 
 async def ask_change(transport: Transport, address: Address, asked: ChangeRequest, timeout: float) -> ChangeOutcome:
-    """Ask the server at `address` for a change of members, which it passes to its leader; returns what came of it.
+    """Send a membership change to the server at `address`, which forwards it to the leader.
 
-    Raises: as `ask_status`; but for DialError and HandshakeError, it may have been done or not.
+    This raises the same errors as `request_status`. After any error other than `DialError` and `HandshakeError`, the
+    change may or may not have been made.
     """
     question = HEADER_CHANGE.pack(Tag.CHANGE_MEMBERS, REQUEST) + encode_msgpack(asked)
     return decode_change_outcome(await _ask(transport, address, question, Tag.MEMBERS_CHANGED, timeout))
 
 
 async def ask_access(transport: Transport, address: Address, asked: AccessRequest, timeout: float) -> AccessOutcome:
-    """Ask the server at `address` for an act of administration, which it passes to its leader; returns what came of it.
+    """Send an admin command to the server at `address`, which forwards it to the leader.
 
-    Raises: as `ask_change`.
+    This raises the same errors as `request_change`.
     """
     question = HEADER_ACCESS.pack(Tag.ACCESS, REQUEST) + encode_msgpack(asked)
     return decode_access_outcome(await _ask(transport, address, question, Tag.ACCESS_ANSWER, timeout))
 
 
 async def _ask(transport: Transport, address: Address, question: bytes, tag: Tag, timeout: float) -> bytes:
-    """Ask, and return what follows the header of the first frame with this tag."""
+    """Send `request` over a new connection, and return the body of the first response frame with `tag`."""
     answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
 
     def take(_connection: Connection, frames: list[bytes]) -> None:
@@ -138,8 +145,11 @@ async def _ask(transport: Transport, address: Address, question: bytes, tag: Tag
 
 
 ANSWER_SECONDS, ANSWER_SECONDS_MAX = 1.0, 8.0
-"""Of one server: its answer may be lost with its leader, and asking again does no harm. When none has answered all get
-twice as much: on long links an answer takes several round trips."""
+"""The initial and the maximum time to wait for one server's response.
+
+A response may be lost in a leader change, and retrying is safe. The timeout doubles whenever no server has responded,
+because a response takes several round trips, which is slow on long-distance links.
+"""
 
 PAUSE_SECONDS = 0.1
 
@@ -151,14 +161,23 @@ async def change_members(
     timeout: float | None,
     on_delay: Callable[[str], None] = lambda _why: None,
 ) -> ChangeOutcome:
-    """Have a change of members made, within `timeout` seconds (None: no limit); the configuration it led to.
-
-    Raises: ConfigurationError when it can never be; PermissionDeniedError; AuthenticationError, at once, when no server
-    takes this process's certificate; IndeterminateError when it may have been made or not; NoLeaderError when no server
-    took it, or the leader would not yet. Both say what the leader had against it, if it did.
+    """Request a membership change, and retry at each of `addresses` until the outcome is certain.
 
     Args:
-        on_delay: hears why it is not done yet, each time before all are asked again.
+        timeout: The total number of seconds to keep trying. None means no limit.
+        on_delay: Called before each new round of attempts, with the reason why the change is not done yet.
+
+    Returns:
+        The outcome, which includes the resulting configuration.
+
+    Raises:
+        ConfigurationError: When the change can never be made.
+        PermissionDeniedError: When the caller may not change the membership.
+        AuthenticationError: Immediately, when no server accepts this process's certificate.
+        IndeterminateError: When it is not known whether the change was made. The message includes the leader's last
+            objection, if any.
+        NoLeaderError: When no server accepted the request, or the leader was not ready for it in time. The message
+            includes the leader's last objection, if any.
     """
     what = f"{asked.change} {asked.member}" if asked.member else str(asked.change)
     return await _make_certain(
@@ -169,8 +188,15 @@ async def change_members(
 async def administer(
     transport: Transport, addresses: Sequence[Address], asked: AccessRequest, timeout: float | None
 ) -> AccessOutcome:
-    """Have an act of administration done, within `timeout` seconds (None: no limit). Raises: as `change_members`; and
-    NotYetSupportedError for one that not every member knows.
+    """Run an admin command, and retry at each of `addresses` until the outcome is certain.
+
+    This raises the same errors as `change_members`, in addition to the one below.
+
+    Args:
+        timeout: The total number of seconds to keep trying. None means no limit.
+
+    Raises:
+        NotYetSupportedError: When not every member supports the command.
     """
     what = str(asked.act)
     loop = asyncio.get_running_loop()
@@ -187,18 +213,23 @@ async def administer(
 
 
 SINCE: Final = {Act.QUOTA: Level.QUOTAS, Act.QUOTAS: Level.QUOTAS, Act.OPEN_ETCD: Level.ETCD_STAYS_CLOSED}
-"""Acts that the first release with users does not know: it would hang up."""
+"""The feature levels that the client checks before it sends one of the newer admin commands.
+
+The first release with access control does not know these commands, and would close the connection.
+"""
 
 
 async def _require_level(
     transport: Transport, addresses: Sequence[Address], level: Level, what: str, timeout: float | None
 ) -> None:
-    """Wait until the cluster is known to have this level, or no server answers.
+    """Wait until a server reports that feature level `level` is active, or until no server responds.
 
-    Raises NotYetSupportedError if it has not; NoLeaderError if in time only servers answer that cannot know.
+    Raises:
+        NotYetSupportedError: When an up-to-date server reports a lower level.
+        NoLeaderError: When, until the timeout, only servers respond that are not up to date.
     """
     loop = asyncio.get_running_loop()
-    seconds = ANSWER_SECONDS if timeout is None else min(ANSWER_SECONDS, timeout / 2)  # the act needs time, too
+    seconds = ANSWER_SECONDS if timeout is None else min(ANSWER_SECONDS, timeout / 2)  # leave time for the command
     last_at = inf if timeout is None else loop.time() + timeout - seconds
     while short := await _short_of(transport, addresses, level, seconds):
         if None in short.values():
@@ -214,9 +245,12 @@ async def _require_level(
 async def _short_of(
     transport: Transport, addresses: Sequence[Address], level: Level, seconds: float
 ) -> dict[Address, str | None]:
-    """Find the servers that stay below this level for `seconds`, each with why it is not ready, if it is not.
+    """Poll the servers for up to `seconds`, and return those that stay below feature level `level`.
 
-    Levels only rise, and a follower may lag. So there are none as soon as one server has the level.
+    Levels only rise, and a follower may lag. The result is therefore empty as soon as any server has the level.
+
+    Returns:
+        The address of each such server, mapped to the reason why it is not ready, or to None if it is ready.
     """
     short: dict[Address, str | None] = {}
 
@@ -241,7 +275,7 @@ async def _short_of(
 
 
 class Answered(Protocol):
-    """An answer in which a leader says what has become of a request."""
+    """The fields that the leader's responses to membership changes and admin commands have in common."""
 
     @property
     def error(self) -> str: ...
@@ -261,17 +295,20 @@ async def _make_certain(
     on_delay: Callable[[str], None] = lambda _why: None,
     spent: float = 0.0,
 ) -> R:
-    """Ask until it is done. `ask` asks the server at an address, for so many seconds.
+    """Send a request to each of `addresses` in turn, until it succeeds, fails permanently or times out.
 
-    Without a timeout it goes on also when no server takes this process's certificate, for that may be replaced.
+    Without a timeout, this keeps trying even if no server accepts this process's certificate, because the certificate
+    may be replaced.
 
     Args:
-        spent: of `timeout`, before.
+        send: Sends the request to one address, with a timeout in seconds.
+        what: The name of the request, for error messages.
+        spent: The number of seconds of `timeout` that are already used.
     """
     loop = asyncio.get_running_loop()
     deadline = None if timeout is None else loop.time() + timeout - spent
-    refusal: dict[str, str] = {}  # the leader's latest, by who passed it on
-    silent: dict[str, str] = {}  # who could not tell anything since
+    refusal: dict[str, str] = {}  # the leader's latest refusal, by the server that relayed it
+    silent: dict[str, str] = {}  # errors of the servers that have not responded since
     may_be_done = False
     patience = ANSWER_SECONDS
     while True:
@@ -279,7 +316,7 @@ async def _make_certain(
         for address in addresses:
             left = patience if deadline is None else min(patience, deadline - loop.time())
             if left <= (PAUSE_SECONDS if refusal else 0):
-                break  # without time for an answer, asking again would only make uncertain what is known
+                break  # a retry without time for a response would only make a known outcome uncertain
             try:
                 outcome = await ask(address, left)
             except (DialError, HandshakeError) as error:
@@ -287,7 +324,7 @@ async def _make_certain(
                 unwelcome = error if isinstance(error, AuthenticationError) else unwelcome
                 continue
             except (CopycatError, OSError) as error:
-                may_be_done = True  # it was asked
+                may_be_done = True  # the request was sent
                 silent[str(address)] = reason_of(error, address)
                 continue
             if not outcome.error:
@@ -301,30 +338,33 @@ async def _make_certain(
             break
         else:
             if unwelcome is not None and deadline is not None and not may_be_done:
-                raise unwelcome  # time mends no certificate
+                raise unwelcome  # retrying does not help with a rejected certificate
             patience = min(2 * patience, ANSWER_SECONDS_MAX)
         why = "; ".join(f"{address}: {reason}" for address, reason in [*refusal.items(), *silent.items()])
         if deadline is not None and loop.time() + PAUSE_SECONDS >= deadline:
             break
         on_delay(why)
         await asyncio.sleep(PAUSE_SECONDS)
-    within = in_words(timeout or 0)  # without one the loop has no end
+    within = in_words(timeout or 0)  # the loop above ends only if there is a timeout
     if may_be_done:
         raise IndeterminateError(f"{what}: not known whether it was done within {within} s: {why}")
     raise NoLeaderError(f"{what}: not done within {within} s: {why}")
 
 
 Answers = dict[str, dict[str, Any]]
-"""By member: its status, or {"unreachable": reason}, which names the address if the member has another name. Then there
-may be "reached_by": the members that do reach it, at an address that may lead nowhere from here."""
+"""The status of each member by id, or {"unreachable": reason} for a member that did not respond.
+
+The reason includes the address, unless the address is the member's name. An unreachable member may also have
+"reached_by", a list of the members that can reach it, perhaps at an address that is not reachable from here.
+"""
 
 
 UNTOLD = "only users who may administer the cluster see it"
-"""Stands for what a server keeps to itself."""
+"""The text that is shown in place of a status field that the server has withheld from this caller."""
 
 
 REMOVED = "it was removed: name it no longer, or start another in its place"
-"""Of a member that is named, and silent: it may be missing for good, or about to be replaced."""
+"""The advice for a listed member that does not respond because it was removed and may need a replacement."""
 
 
 async def ask_all(
@@ -334,19 +374,26 @@ async def ask_all(
     transport: Transport | None = None,
     details: Details | None = None,
 ) -> Answers:
-    """Ask these members and then those that they know of, each for `timeout` seconds; the answers by id.
+    """Fetch the status of `members`, and then of all further members that their responses list.
 
-    Members may reach one another at other addresses than these: who has answered is not asked again. If they belong to
-    several clusters, it is the one of most.
+    Members may know each other under other addresses than the given ones, so a member that has responded is not queried
+    again. If the responses come from several clusters, only the cluster with the most responses counts.
 
     Args:
-        tls: as for RaftClient.
-        transport: as for RaftClient.
-        details: as for `ask_status`. Raises ConfigurationError for a `tls` that cannot be used.
+        timeout: Seconds to wait for each member.
+        tls: The TLS credentials, as for `RaftClient`.
+        transport: The transport, as for `RaftClient`.
+        details: The optional status sections to include.
+
+    Returns:
+        The statuses, by member id.
+
+    Raises:
+        ConfigurationError: When `tls` cannot be used.
     """
 
     async def ask_each(asked: Sequence[Member]) -> Answers:
-        """The answers, by address."""
+        """Fetch the status of each given member concurrently, and return the results by address."""
         answers = await asyncio.gather(*(ask(member, timeout, tls, transport, details) for member in asked))
         return {member.address: answer for member, answer in zip(asked, answers, strict=True)}
 
@@ -379,9 +426,10 @@ async def ask_all(
 
 
 def _reaches(answer: Mapping[str, Any], name: str) -> bool:
-    """Whether the member that says this of itself hears another one.
+    """Return whether the member with the status `answer` is in contact with the member `name`.
 
-    A leader hears all, and the others hear it. Of one another they may not notice for long that one is suspended.
+    Only contact between the leader and a follower counts. Followers exchange no regular messages, so they may take a
+    long time to notice that one of them is suspended.
     """
     leader = answer.get("leader")
     hears = leader is not None and leader in (answer["id"], name)
@@ -389,10 +437,14 @@ def _reaches(answer: Mapping[str, Any], name: str) -> bool:
 
 
 def _without_strangers(answers: Answers, cluster: str) -> Answers:
-    """The same, where members of other clusters than this one say only that: their ids may be those of its members."""
+    """Return `answers` with the members of other clusters marked as unreachable.
+
+    Their ids could be confused with the ids of this cluster's members.
+    """
     return {
         address: answer
-        if (theirs := answer.get("cluster_id") or cluster) == cluster  # who has none yet, or does not tell, may be ours
+        # A server that reports no cluster id may belong to this cluster.
+        if (theirs := answer.get("cluster_id") or cluster) == cluster
         else {"unreachable": f"{address}: is member {answer['id']} of another cluster, {theirs[:8]}"}
         for address, answer in answers.items()
     }
@@ -405,9 +457,10 @@ async def ask(
     transport: Transport | None = None,
     details: Details | None = None,
 ) -> dict[str, Any]:
-    """One member's status, or {"unreachable": "host:port: reason"}.
+    """Return the status of one member, or {"unreachable": "host:port: reason"} if it does not respond.
 
-    Raises ConfigurationError when `tls` cannot be used.
+    Raises:
+        ConfigurationError: When `tls` cannot be used.
     """
     try:
         async with asyncio.timeout(timeout), dialling(transport, tls) as used:
@@ -421,20 +474,26 @@ async def ask(
 
 
 def has_answered(answer: Mapping[str, Any]) -> bool:
-    """Whether this is a status. (One has an "unreachable" too: the others that this member cannot reach.)"""
+    """Return whether `answer` is a real status, as opposed to the placeholder for an unreachable member.
+
+    Both have an "unreachable" key. In a real status, it lists the peers that the member cannot reach.
+    """
     return "role" in answer
 
 
 REFUSALS = {"low_space": "space_problem", "low_memory": "memory_problem"}
-"""The problems for which a leader refuses writes, by name, and where its status has them."""
+"""The problems that make a leader refuse writes, each mapped to the status field that describes it."""
 
 
 def summary(answers: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
-    """The cluster as a whole: `leader` (None: there is none), `term`, `members`, `why_no_leader`, and `refuses_for`.
+    """Combine the members' statuses into a summary of the cluster.
 
-    That is the problem for which the leader takes no writes, or only removals; None while it takes all.
+    The members may briefly disagree. The statuses with the highest term are then trusted.
 
-    Members may differ for a moment; who speaks of the highest term is believed.
+    Returns:
+        A dict with the keys `leader` (None if there is none), `term`, `members`, `why_no_leader` and `refuses_for`. The
+        last is the name of the problem that makes the leader refuse writes other than removals, or None if it accepts
+        all writes.
     """
     present = [answer for answer in answers.values() if has_answered(answer)]
     term = max((answer["term"] for answer in present), default=0)
@@ -451,7 +510,10 @@ def summary(answers: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
 
 
 def why_refused(answers: Mapping[str, Mapping[str, Any]]) -> str | None:
-    """Return why no member takes who asks, by its certificate; None if one does, or is not reached."""
+    """Return the error if every member rejected the caller's certificate, or else None.
+
+    An unreachable member does not count as a rejection.
+    """
     reasons = [str(answer.get("unreachable", "")).partition(NOT_ALLOWED) for answer in answers.values()]
     return "".join(reasons[0][1:]) if reasons and all(label for _, label, _ in reasons) else None
 

@@ -1,3 +1,4 @@
-"""Data directories and backups without a server: `replay` a log, `restore` a backup, `repair` what is left of a
-cluster.
+"""Tools that work on data directories and backups without a running server.
+
+They `replay` a log, `restore` a backup, and `repair` a cluster from its surviving directories.
 """

@@ -1,7 +1,8 @@
-"""Answers of the commands of a log with the classes of one release, to compare them with what another answers.
+"""Replays a log and records each command's result, to compare two versions of a state machine class.
 
-A class may be changed in a way that no test finds, because the log of a year has calls that its author has forgotten.
-So the log itself is the test: applied once more, with every result, and the state in the end.
+A change to a class can pass every test and still alter results, because a year's log contains calls that the author has
+forgotten. The log itself therefore serves as the test: it is applied again, and every result and the final state are
+compared.
 """
 
 from collections.abc import Iterator
@@ -23,11 +24,14 @@ from copycat.raft.protocol.wire import decode_operations, decode_results, encode
 
 @dataclass(frozen=True, slots=True)
 class ReplayedCommand:
-    """One command: `index` in the log, its `call` in words, and what came of it.
+    """A command from the log, and the result of replaying it.
 
     Attributes:
-        digest: tells results apart, but not the texts of exceptions.
-        is_understood: False when the class does not take such a call, so that nothing was done.
+        index: The command's log index.
+        call: The command, formatted as a method call.
+        result: A description of the returned value or the raised exception.
+        digest: A value for comparing results. For an exception it is only the type, without the message.
+        is_supported: False if the state machine class does not accept this call, so that it had no effect.
     """
 
     index: int
@@ -38,12 +42,12 @@ class ReplayedCommand:
 
 
 def answers(disk: Disk, found: Inspection, executor: LogExecutor) -> Iterator[ReplayedCommand]:
-    """Apply the log, from the state of `executor` on, and tell what every command to a resource of one's own answers.
+    """Apply the rest of the log to `executor`, and yield the result of each command on a user-defined resource.
 
-    Raises what halts a member.
+    Errors that would halt a member propagate.
     """
     for block in blocks_of(disk, found, executor.applied_index + 1):
-        before = dict(executor.machines.hosts)  # a batch may delete what it has called
+        before = dict(executor.machines.hosts)  # a batch may delete a resource that it has called
         outcomes = executor.apply(block)
         executor.take_published()
         if block.kind == BlockKind.ITEMS:
@@ -64,8 +68,9 @@ def _of_block(
                 results += decode_results(outcome.data)
                 if outcome.first + outcome.count == sequence + count:
                     break
-                outcome = next(left)  # the next part
-            if isinstance(outcome, Results) and outcome.index == index + count - 1:  # else it was applied before
+                outcome = next(left)  # large results are split into parts
+            # Otherwise the batch is a duplicate that was applied earlier.
+            if isinstance(outcome, Results) and outcome.index == index + count - 1:
                 pairs = zip(decode_operations(blob), results, strict=True)
                 for place, (operation, result) in enumerate(pairs, index):
                     host = hosts.get(operation[0])
@@ -85,7 +90,7 @@ def _answer(codec: ValueCodec, index: int, host: MachineHost, operation: list[An
 
 
 def describe_call(codec: ValueCodec, host: MachineHost, operation: list[Any]) -> str:
-    """A command or query of a resource, [target, instance, id, *arguments], as one writes it."""
+    """Format an operation, given as [target, instance, id, *arguments], as a method call on its resource."""
     target = host.path or host.machine.type_name
     method = next((each for each in methods_of(type(host.machine)) if each.operation_id == operation[2]), None)
     name = f"operation {operation[2]} " if method is None else method.name
@@ -96,7 +101,10 @@ def describe_call(codec: ValueCodec, host: MachineHost, operation: list[Any]) ->
 
 
 def digests_of_states(executor: LogExecutor) -> dict[str, str]:
-    """Tells the states of the resources of one's own apart: by resource, and by attribute where these are the state."""
+    """Return a digest of the state of each user-defined resource, for comparing two replays.
+
+    A state machine that stores its state in attributes gets one digest per attribute.
+    """
     codec = executor.machines.codec
     digests = dict[str, str]()
     for host in executor.machines.hosts.values():
@@ -116,7 +124,10 @@ def _digest(data: bytes) -> str:
 
 
 def _decoded(codec: ValueCodec, value: Any) -> Any:
-    """Decode what a method takes and returns, which travels encoded; what is registered by number stays as it is."""
+    """Decode an encoded argument or result of a method, or return it unchanged if it is not encoded.
+
+    The values of operations that are registered by number are not encoded.
+    """
     if not isinstance(value, bytes):
         return value
     try:
@@ -125,7 +136,7 @@ def _decoded(codec: ValueCodec, value: Any) -> Any:
         return value
 
 
-SHOWN_MAX = 200  # characters of a value
+SHOWN_MAX = 200
 
 
 def _shown(value: Any) -> str:

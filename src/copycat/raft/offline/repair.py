@@ -1,18 +1,19 @@
-"""Saves what it can from the directories of a cluster that cannot continue, and says what is lost.
+"""Recovers as much data as possible from the directories of a broken cluster, and reports what is lost.
 
-A majority of the members has every acknowledged entry. So among the sound logs of a majority, the one that would win an
-election has all of them: that of the highest last term, and then the highest last index. With fewer logs, or with
-damage, there is no way to know, and a person must decide whether the rest is good enough.
+Every acknowledged entry is stored on a quorum. Among the valid logs of a quorum, the log that would win an election
+therefore has all of them: the log with the highest last term, and then the highest last index. With fewer logs, or with
+corrupt ones, losses cannot be ruled out, and the operator must decide whether the remaining data is good enough.
 
-Which directories count towards that majority is decided by the servers' own rules, applied to the stored data as if the
-members met. The configuration is that of the most up-to-date log. A directory counts if its member is a voter in that
-configuration, with that incarnation, if its log is undamaged, and if no other directory shows that it was rolled back.
+The servers' own rules decide which directories count towards that quorum. They are applied to the stored data as if the
+members had exchanged handshakes. The configuration is taken from the most up-to-date log. A directory counts if its
+member is a voter in that configuration with the same incarnation, if its log is not corrupt, and if no other directory
+shows that it was rolled back.
 
-A member whose state differed has the same log as the others, but another state. So its log counts, and its state is
-used only if there is no other.
+A member whose state has diverged still has the same log as the others. Its log therefore counts, but its state is used
+only if there is no other.
 
-The result is a backup, from which a new cluster is made. The old cluster cannot continue, because its members may have
-voted, acknowledged entries and shown data that is lost here.
+The result is a backup, from which a new cluster is restored. The old cluster cannot continue, because its members may
+have cast votes, acknowledged entries and served data that the repair loses.
 
 Source: Raft dissertation §3.6.1.
 """
@@ -54,10 +55,13 @@ from copycat.raft.server.machines import MakeMachines
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RepairCandidate:
-    """One directory: where its sound log ends, and whether that log is undamaged (`is_whole`).
+    """A data directory from which a state can be rebuilt, as a possible source for a repair.
 
     Attributes:
-        diverged_at: the index at which its state was found not to be that of the others; 0 for none.
+        inspection: The result of inspecting the directory's files.
+        log_end: The position at which the valid part of the log ends.
+        is_undamaged: Whether the directory has lost no data to corruption.
+        diverged_at: The index at which the member's state was found to differ from the others, or 0 if it never did.
     """
 
     found: Inspection
@@ -70,22 +74,29 @@ class RepairCandidate:
 
     @property
     def member(self) -> str | None:
-        """The member whose directory it is; None if that cannot be read."""
+        """The id of the member that owns the directory, or None if its metadata is unreadable."""
         return self.found.metadata.member_id if self.found.metadata is not None else None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Salvage:
-    """The directory that has the most, and what is lost with it, in sentences; none: nothing is."""
+    """The best data directory for a repair, and the data that may be lost by using it.
+
+    Attributes:
+        best: The directory with the most up-to-date usable data.
+        losses: Human-readable descriptions of the possible losses. The list is empty if nothing is lost.
+    """
 
     best: RepairCandidate
     losses: list[str]
 
 
 def survey(disk: Disk, inspections: Sequence[Inspection]) -> Salvage:
-    """Find the directory that has the most, among those of stopped members of one cluster.
+    """Choose the most up-to-date directory among the stopped members of a cluster, and list possible losses.
 
-    Raises: ConfigurationError if they are not of one cluster, or of none yet; LogError if no state can be made.
+    Raises:
+        ConfigurationError: When the directories belong to different clusters, or to no cluster yet.
+        LogError: When no state can be rebuilt from any of the directories.
     """
     candidates: list[RepairCandidate] = []
     useless: list[str] = []
@@ -123,9 +134,12 @@ def survey(disk: Disk, inspections: Sequence[Inspection]) -> Salvage:
 def write_backup(
     disk: Disk, salvage: Salvage, make_machines: MakeMachines, codec: ValueCodec, target: BackupFile
 ) -> SnapshotFile:
-    """Replay the best log and write its state as a backup, whole and verified, or nothing.
+    """Replay the log of the best directory, and write the resulting state to `target` as a verified backup.
 
-    Raises: what a replay raises (a missing type, see `replay`); StorageError if it cannot be written.
+    On failure, no file is left behind. Errors from `replay`, such as a missing state machine type, propagate.
+
+    Raises:
+        StorageError: When the backup cannot be written.
     """
     best = salvage.best
     executor = replay(disk, best.found, make_machines, codec)
@@ -153,7 +167,11 @@ def write_backup(
 
 
 def _candidate(disk: Disk, found: Inspection) -> RepairCandidate | None:
-    """None if no state can be made of it. Raises: ConfigurationError if it belongs to no cluster."""
+    """Build a `RepairCandidate` from an inspected directory, or return None if no state can be rebuilt from it.
+
+    Raises:
+        ConfigurationError: When the directory belongs to no cluster.
+    """
     if not found.last_index:
         return None
     newest = found.newest
@@ -175,23 +193,29 @@ def _candidate(disk: Disk, found: Inspection) -> RepairCandidate | None:
 
 
 def _reach(candidate: RepairCandidate) -> tuple[int, int]:
-    """Return what logs are compared by, as in an election."""
+    """Return the candidate's (last term, last index), by which logs are compared in a Raft election."""
     return candidate.end.term, candidate.end.index
 
 
 def _lacks_a_snapshot(found: Inspection) -> bool:
-    """Whether a damaged snapshot went further than all that is sound: the member may have acknowledged that."""
+    """Return whether a corrupt snapshot covered more entries than the directory's valid data.
+
+    The member may have acknowledged those entries.
+    """
     names = [parse_snapshot_file_name("copycat", damage.path.rpartition("/")[2]) for damage in found.damages]
     return any(named is not None and named[0] > found.last_index for named in names)
 
 
 def _is_contradictory(found: Inspection) -> bool:
-    """Whether the log does not belong to the snapshot. Such damage is reported for the directory, not for a file."""
+    """Return whether the directory's log does not match its snapshot.
+
+    The inspection reports such damage under the path of the directory instead of a file.
+    """
     return any(damage.path == found.where for damage in found.damages)
 
 
 def _end(disk: Disk, found: Inspection) -> LogBase:
-    """Return where the sound log ends."""
+    """Return the position of the last entry in the valid part of the directory's log."""
     end = found.base
     newest = found.newest
     if newest is not None and newest.header.index == found.last_index:
@@ -203,7 +227,7 @@ def _end(disk: Disk, found: Inspection) -> LogBase:
 
 
 def _doubts(best: RepairCandidate, furthest: RepairCandidate) -> list[str]:
-    """List what is doubtful because members were found to differ."""
+    """Return warnings if state divergence makes the chosen directory suspect, or has excluded a longer log."""
     if best.diverged_at:
         return [
             f"{best.found.where}: at index {best.diverged_at} the state of this member was found not to be the "
@@ -221,13 +245,18 @@ def _doubts(best: RepairCandidate, furthest: RepairCandidate) -> list[str]:
 
 
 def _require_one_cluster(candidates: Sequence[RepairCandidate]) -> None:
-    """Raise ConfigurationError unless servers on these directories would accept each other as one cluster."""
+    """Check that servers on these directories would accept each other as members of one cluster.
+
+    Raises:
+        ConfigurationError: When the directories belong to different clusters.
+    """
     formed = [each for each in candidates if each.cluster_id]
     clusters = sorted({each.cluster_id for each in formed})
     if len(clusters) > 1:
         names = ", ".join(each.hex()[:8] for each in clusters)
         raise ConfigurationError(f"these directories belong to several clusters: {names}")
-    # A restored directory has no cluster id until it has met the others, and its log outranks that of the old cluster.
+    # A restored directory has no cluster id until its new cluster has formed, and its log would outrank the logs of the
+    # old cluster.
     restored = [each for each in candidates if not each.cluster_id]
     for each in restored:
         if formed:
@@ -242,7 +271,7 @@ def _require_one_cluster(candidates: Sequence[RepairCandidate]) -> None:
 
 
 def _has_incarnation(configuration: Configuration, candidate: RepairCandidate) -> bool:
-    """Whether `configuration` lists this very directory, and not another one with the same member id."""
+    """Return whether `configuration` lists the candidate's incarnation, and not just the same member id."""
     metadata = candidate.found.metadata
     return metadata is not None and configuration.incarnations.get(metadata.member_id) == metadata.incarnation
 
@@ -256,7 +285,7 @@ def _as_server(candidate: RepairCandidate, metadata: Metadata) -> tuple[Identity
         memberships=[read_membership(candidate.configuration_index, candidate.configuration.encode())],
         read_membership=read_membership,
         config=RaftConfig(),
-        log=LogView(end.index, end.term, end.chain),  # only its end matters here
+        log=LogView(end.index, end.term, end.chain),  # only the end of the log matters here
         term=term,
         vote=vote,
         log_time=end.time,
@@ -274,7 +303,11 @@ def _as_server(candidate: RepairCandidate, metadata: Metadata) -> tuple[Identity
 
 
 def _hellos(inspections: Sequence[Inspection], candidates: Sequence[RepairCandidate]) -> list[Hello]:
-    """Return what each directory would tell the other members. One without a usable log still knows of them."""
+    """Build the handshake message (hello) that a server on each directory would send to the other members.
+
+    Directories without a usable log are included, because their metadata can still reveal a rollback of another
+    directory.
+    """
     log_ends = {
         each.found.where: electable_end(_as_server(each, each.found.metadata)[1])
         for each in candidates
@@ -297,7 +330,7 @@ def _hellos(inspections: Sequence[Inspection], candidates: Sequence[RepairCandid
 
 
 def _why_outgrown(candidate: RepairCandidate, hellos: Sequence[Hello]) -> str | None:
-    """Return why this is a copy from when its member was the only voter; None if nothing shows that."""
+    """Return why the candidate is a stale copy from when its member was the sole voter, or None if it is not."""
     if candidate.found.metadata is None:
         return None
     identity, _ = _as_server(candidate, candidate.found.metadata)
@@ -310,7 +343,10 @@ def _why_outgrown(candidate: RepairCandidate, hellos: Sequence[Hello]) -> str | 
 
 
 def _has_forked_alone(disk: Disk, candidate: RepairCandidate, furthest: RepairCandidate) -> bool:
-    """Whether this is a directory of an only voter, which commits all that it writes, and `furthest` lacks its end."""
+    """Return whether the candidate is a sole voter whose last entry is missing from the log of `furthest`.
+
+    A sole voter commits every entry that it writes, so the two histories have forked.
+    """
     if candidate is furthest or [each.id for each in candidate.configuration.active_members] != [candidate.member]:
         return False
     end = candidate.end
@@ -321,7 +357,7 @@ def _has_forked_alone(disk: Disk, candidate: RepairCandidate, furthest: RepairCa
 
 
 def _why_not_counted(candidate: RepairCandidate, configuration: Configuration, hellos: Sequence[Hello]) -> str | None:
-    """Return why this directory does not count towards a majority of `configuration`; None if it counts."""
+    """Return why the candidate does not count towards a quorum of `configuration`, or None if it counts."""
     metadata = candidate.found.metadata
     if not candidate.is_whole:
         return "its data is damaged"
@@ -352,7 +388,7 @@ def _losses(
     inspections: Sequence[Inspection],
     hellos: Sequence[Hello],
 ) -> list[str]:
-    """List what may be lost; nothing if the directories of a majority of the voters in `configuration` count."""
+    """Describe the data that may be lost, or return [] if the valid directories form a quorum of the voters."""
     reasons = [(each, _why_not_counted(each, configuration, hellos)) for each in candidates]
     counted = {each.member or configuration.active_members[0].id for each, why in reasons if why is None}
     voters = len(configuration.members)

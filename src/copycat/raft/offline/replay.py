@@ -1,10 +1,10 @@
-"""Reads a data directory as a server would: its configuration, and the state at any index that the data still gives.
+"""Rebuilds the configuration and the state at a given log index from a data directory.
 
-It changes nothing and needs no server. It makes the state as a server does at its start: from the newest snapshot that
-is old enough, and then from the log.
+This needs no server and modifies nothing. The state is rebuilt as at a server's startup: from the newest snapshot at or
+before the index, and then from the log.
 
-A directory alone does not tell which of its last entries were committed. A leader may still replace the others; a
-replay applies all.
+A single directory does not reveal which of its last entries were committed. A replay applies all of them, although a
+leader could still overwrite the uncommitted ones.
 
 Source: protocol §1.8, §8.4.
 """
@@ -26,7 +26,11 @@ from copycat.raft.server.machines import MakeMachines, new_executor
 
 
 def configuration_of(disk: Disk, found: Inspection) -> tuple[Configuration | None, int]:
-    """The newest configuration that the sound log, a snapshot or the metadata tells, and its index; 0: of forming."""
+    """Return the newest cluster configuration in the directory's log, snapshot or metadata, and its log index.
+
+    The index is 0 for the configuration with which the cluster formed. The configuration is None if the directory has
+    none.
+    """
     newest: tuple[Configuration | None, int] = None, 0
     for block in blocks_of(disk, found, found.first_index):
         if block.kind != BlockKind.ITEMS:
@@ -45,11 +49,16 @@ def configuration_of(disk: Disk, found: Inspection) -> tuple[Configuration | Non
 def replay(
     disk: Disk, found: Inspection, make_machines: MakeMachines, codec: ValueCodec, index: int | None = None
 ) -> LogExecutor:
-    """The state at `index`; None: at the end of the sound log. A block takes effect whole, so it may be a little later:
-    see `LogExecutor.applied_index`.
+    """Rebuild the state at log index `index`, and return an executor that holds it.
 
-    Raises: LogError if the state there cannot be made any more, saying where it can; what halts a member: a missing
-    type, a state that cannot be restored.
+    Blocks are applied whole, so the state may be slightly past `index`: see `LogExecutor.applied_index`. Errors that
+    would halt a member propagate, such as a missing state machine type or a state that cannot be restored.
+
+    Args:
+        index: The index to replay to. None means the end of the valid log.
+
+    Raises:
+        LogError: When the state at that index can no longer be rebuilt. The message lists the available indices.
     """
     wanted = found.last_index if index is None else index
     begin = _beginning(found, wanted)
@@ -68,9 +77,12 @@ def replay(
 
 
 def oldest_state(found: Inspection, make_machines: MakeMachines, codec: ValueCodec) -> LogExecutor:
-    """The first state from which the sound log, if any, goes on to its end.
+    """Return an executor with the oldest state from which the valid log can be replayed to its end.
 
-    Raises: LogError if there is none; otherwise as `replay`.
+    Errors from restoring the state propagate, as in `replay`.
+
+    Raises:
+        LogError: When the directory has no such state.
     """
     executor = new_executor(make_machines, codec)
     if found.first_index > 1 or found.last_index < found.first_index:
@@ -82,7 +94,7 @@ def oldest_state(found: Inspection, make_machines: MakeMachines, codec: ValueCod
 
 
 def where_there_are_states(found: Inspection) -> str:
-    """At which indices a state can be made, for people."""
+    """Describe the log indices at which a state can be rebuilt from this directory, for an error message."""
     sound = sorted(report.index for report in found.snapshots if report.is_sound)
     starts = [each for each in ([0] if found.first_index == 1 else []) + sound if each >= found.first_index - 1]
     alone = [str(each) for each in sound if not starts or each < starts[0]]
@@ -93,9 +105,10 @@ def where_there_are_states(found: Inspection) -> str:
 
 
 def records_of(disk: Disk, found: Inspection, first: int, last: int | None) -> Iterator[Block]:
-    """The blocks that hold the indices from `first` to `last`; None: to the end.
+    """Yield the log blocks that contain the indices from `first` to `last`, or to the end if `last` is None.
 
-    Raises: LogError if the log does not hold them, saying which it holds.
+    Raises:
+        LogError: When the log does not contain `first`. The message states the range that it contains.
     """
     if found.last_index < found.first_index:
         raise LogError(f"{found.where}: the log holds no records: it begins after index {found.last_index}")
@@ -110,7 +123,10 @@ def records_of(disk: Disk, found: Inspection, first: int, last: int | None) -> I
 
 
 def _beginning(found: Inspection, wanted: int) -> SnapshotFile | None:
-    """The newest sound snapshot at or before `wanted` from which the log goes on. None: the log alone will do."""
+    """Return the newest valid snapshot from which the log can be replayed up to index `wanted`.
+
+    The result is None if the replay can start from an empty state.
+    """
     fitting = [
         report
         for report in found.snapshots

@@ -1,15 +1,15 @@
-"""Restores a backup as the beginning of a new cluster, with the same state, and nothing else from the old cluster.
+"""Restores a backup as the initial state of a new cluster, which shares only that state with the old cluster.
 
-Everything that could be confused is different: the cluster id, which is computed when the cluster forms, the
-incarnations of the members, and the indices, which also are fencing tokens, versions and session ids. The indices
-continue above all that the old cluster can have used: see `Gap`.
+Every identifier that could be confused is different: the cluster id, which is computed when the cluster forms, the
+incarnations of the members, and the log indices, which also serve as fencing tokens, versions and session ids. The
+indices continue above every index that the old cluster can have used: see `IndexGap`.
 
-The first release restored members without that gap. They could elect a leader in an early term, and commit what the
-logs of the others would replace. Their state stands at another index, so members restored by the two releases do not
-form a cluster.
+The first release restored members without that gap. Such members could elect a leader in an early term, and commit
+entries that the logs of the others would overwrite. Their state is at a different index, so members that were restored
+by the two releases do not form a cluster.
 
-The same backup, restored with the same classes, gives the same state on every member, to the byte. The members compare
-its digest before they form a cluster.
+Restoring the same backup with the same classes gives a byte-identical state on every member. The members compare its
+digest before they form a cluster.
 
 Source: protocol §8.8.
 """
@@ -45,34 +45,39 @@ OUR_FILES = (METADATA, "copycat-")
 NO_DATA = (LOCK_FILE, GITIGNORE_FILE)  # `rm data/*` leaves the latter
 
 INDICES_A_MS: Final = 1000
-PIECES_MS: Final = (4_000_000, 20_000, 100, 1)  # the largest has less than 2**32 indices, which a block can count
+# The largest unit spans fewer than 2**32 indices, which is the limit of a block's count.
+PIECES_MS: Final = (4_000_000, 20_000, 100, 1)
 TERMS: Final = sum(larger // size for larger, size in pairwise(PIECES_MS))
-FIRST_MS: Final = 1_767_225_600_000  # the year 2026 begins: no release was there
+FIRST_MS: Final = 1_767_225_600_000  # the start of 2026, before the first release
 DAY_MS: Final = 86_400_000
 DAYS_MAX: Final = 100 * 366  # a clock that is further ahead is wrong
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Gap:
-    """The indices that a restored cluster leaves out, so that none is used twice: their records, and the last of them.
+    """The log indices that a restored cluster skips, so that it never reuses an index of the original cluster.
 
-    Fencing tokens, versions and session ids are indices. The cluster that was backed up may have gone on, and the same
-    backup may have been restored before, into a cluster that this one does not know. All of them share the time. No
-    cluster makes a million entries a second, and the first one began in 2026. So a restored member begins at a million
-    for each second since then: above every index handed out so far, and below those of members restored later.
+    Fencing tokens, versions and session ids are log indices. The original cluster may have continued after the backup,
+    and the same backup may already have been restored into another cluster that this one does not know. The only thing
+    that all of them share is the time. No cluster writes a million entries a second, and none existed before 2026. A
+    restored member therefore starts at one million indices per second since the start of 2026. That is above every
+    index issued so far, and below the indices of members that are restored later.
 
-    The state itself stands where, by that measure, the last entry of the backup was written: at the same index on every
-    member. The rest of the way is made of entries that do nothing, in each member's log, which every release can read.
-    Members are restored at different moments, so their logs end at different places, and the log of the first leader
-    counts. Raft's rule holds for these logs, too: where two have an entry of the same index and term, they are equal up
-    to there. For that the time is cut into pieces, each size as often as it fits: blocks of the largest size, which
-    all logs have in common, in one term; then one block of each smaller size, in a term that says how many there are
-    in it. Elections begin with the terms above.
+    The restored state is placed at the index that corresponds to the write time of the backup's last entry, which is
+    the same on every member. The rest of the gap is filled with no-op entries in each member's log, in a format that
+    every release can read. Members are restored at different times, so their logs have different lengths, and the log
+    of the first leader wins. These logs still satisfy Raft's Log Matching Property: two logs with an entry of the same
+    index and term are identical up to that entry. To achieve this, the elapsed time is split into the units of
+    `GAP_UNITS_MS`. Blocks of the largest unit come first, all in one term, and are common to all logs. Then there is
+    one block for each smaller unit, whose term encodes how many of those units it contains. Elections use the terms
+    above these.
 
     Attributes:
-        term: the highest before any election.
-        is_unsure: the clock is behind the backup, so it is not known how much has passed, and indices may come again
-            that another restored cluster has used.
+        records: The encoded log records that fill the gap.
+        last_index: The last index of the gap.
+        term: The highest term before the first election.
+        is_clock_behind: Whether the local clock is behind the time of the backup. The elapsed time is then unknown, and
+            the cluster may reuse indices of another restored cluster.
     """
 
     records: bytes
@@ -83,11 +88,14 @@ class Gap:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Restored:
-    """The state of a backup, as a new cluster begins with it. `backup` is the header of the file.
+    """The state from a backup, prepared as the initial state of a new cluster.
 
     Attributes:
-        base: where the state stands.
-        gap: the indices after it that are left out.
+        backup: The header of the backup file.
+        base: The log position of the state.
+        gap: The skipped indices that follow `base`.
+        digest: The hash of the state, which the members compare before they form the cluster.
+        executor: The executor that holds the state.
     """
 
     backup: SnapshotHeader
@@ -106,14 +114,17 @@ def read_backup(
     *,
     without_permissions: bool = False,
 ) -> Restored:
-    """Verify all of a backup, and make its state that of a new cluster. Nothing is written.
+    """Verify a backup file, and prepare its state for a new cluster, without writing anything.
 
-    Raises: CorruptionError, saying where it is damaged; what halts a member: a missing type, a state that cannot be
-    restored; StorageError if it cannot be read.
+    Errors that would halt a member propagate, such as a missing state machine type or a state that cannot be restored.
 
     Args:
-        now_ms: the wall clock's.
-        without_permissions: they are off in the new cluster, whatever they were.
+        now_ms: The wall-clock time in milliseconds since 1970.
+        without_permissions: Whether to turn permissions off in the new cluster, whatever the backup's setting is.
+
+    Raises:
+        CorruptionError: When the backup is corrupt. The message says where.
+        StorageError: When the backup cannot be read.
     """
     try:
         file = open_snapshot(disk, path)
@@ -140,9 +151,14 @@ def read_backup(
 def write_directory(
     storage: Storage, restored: Restored, member: Member, members: Sequence[Member], random: random.Random
 ) -> None:
-    """Make a new data directory for `member`, one of `members`, that begins with this state; durable when it returns.
+    """Create a data directory for `member`, one of `members`, that starts from the restored state.
 
-    Raises: as `require_free`, and DirectoryInUseError, and leaves it as it was; StorageError, and leaves nothing in it.
+    The directory is durable when this function returns.
+
+    Raises:
+        ConfigurationError: When the directory already contains data. It is left unchanged.
+        DirectoryInUseError: When a server is using the directory. It is left unchanged.
+        StorageError: When writing fails. The directory is left empty.
     """
     storage.lock()
     try:
@@ -160,8 +176,12 @@ def write_directory(
 
 
 def require_free(storage: Storage, restored: Restored) -> None:
-    """Raises ConfigurationError if there is anything in the directory, but for what the same backup was restored to,
-    whole or half, and no cluster was formed with: then restoring it again loses nothing.
+    """Check that restoring into the directory would not overwrite any data.
+
+    A complete or partial restore of the same backup may be overwritten, as long as it has not formed a cluster.
+
+    Raises:
+        ConfigurationError: When the directory contains anything else.
     """
     disk = storage.disk
     directory = storage.directory
@@ -181,7 +201,7 @@ def require_free(storage: Storage, restored: Restored) -> None:
 
 
 def _clear(storage: Storage) -> None:
-    """Remove what was restored; the metadata last, because it says what the rest is."""
+    """Delete the files of an earlier restore. The metadata goes last, because it identifies the other files."""
     disk = storage.disk
     directory = storage.directory
     names = [name for name in disk.list(directory) if name not in NO_DATA]
@@ -232,16 +252,21 @@ def _write(
 
 
 def index_of_state(last_index: int, written_ms: int) -> int:
-    """Return the index at which the state of a backup goes on whose last entry was written at `written_ms` by the wall
-    clock."""
+    """Return the log index at which a restored state is placed in the new cluster.
+
+    Args:
+        last_index: The last index that the backup covers.
+        written_ms: When the backup's last entry was written, in milliseconds since 1970.
+    """
     since_ms = min(max(written_ms - FIRST_MS, 0), DAYS_MAX * DAY_MS)
     return max(last_index, since_ms * INDICES_A_MS) + 1
 
 
 def gap_behind(base: LogBase, now_ms: int) -> Gap:
-    """Return the gap that follows `base`, the state of a backup, in the log of a member that is restored now.
+    """Build the no-op log entries that lead from the restored state at `base` to the index for `now_ms`.
 
-    Raises: ConfigurationError for a clock that cannot be right.
+    Raises:
+        ConfigurationError: When the local clock is implausibly far in the future.
     """
     if (days := (now_ms - FIRST_MS) // DAY_MS) > DAYS_MAX:
         raise ConfigurationError(f"the clock of this host is {days // 366} years ahead: set it, and restore again")
@@ -262,7 +287,7 @@ def gap_behind(base: LogBase, now_ms: int) -> Gap:
 
 
 def _pieces(passed_ms: int) -> Iterator[tuple[int, int]]:
-    """The time of each block, and its term after that of the backup."""
+    """Split the elapsed time into blocks, and yield each block's milliseconds and its offset from the backup's term."""
     blocks, rest = divmod(passed_ms, PIECES_MS[0])
     yield from [(PIECES_MS[0], 0)] * blocks
     term = 0

@@ -1,1 +1,1 @@
-"""A server: the pure core with a driver around it, connections, clients and a disk."""
+"""The Raft server, which connects the I/O-free Raft core to the network, to clients and to the disk."""

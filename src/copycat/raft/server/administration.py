@@ -1,10 +1,12 @@
-"""Acts of administration. Each goes through the log first, and is done then, so that the log says who did it.
+"""Admin commands, such as granting permissions or revoking certificates, as handled by the leader.
 
-Every member decides alike whether the user may, when the act is applied. A leader that steps down forgets the clients
-that wait; they ask again.
+Each admin command is appended to the log before it takes effect, so that the log records who issued it. Every member
+makes the same permission decision when it applies the command. A leader that steps down forgets the waiting clients,
+which then retry.
 
-An act that is certainly a mistake is refused before that. What is in the log is done by every member, also by earlier
-releases, so the leader looks at it first. It knows what is there, and who has shown which certificate.
+The leader refuses obvious mistakes before they reach the log, because every member executes a logged command, including
+members on earlier releases. For this check, the leader uses its knowledge of the existing resources, and of which users
+have presented which certificates.
 
 Source: protocol §5.10.
 """
@@ -42,11 +44,14 @@ from copycat.raft.server.reads import Confirm, HasState
 def why_not_meant(
     act: Act, arguments: Sequence[str | int], access: AccessMachine, paths: Iterable[str], callers: Iterable[Caller]
 ) -> str:
-    """Return what is wrong with this act, and what to write instead; "" for nothing.
+    """Check an admin command for an obvious mistake, such as a wildcard path or the wrong certificate owner.
 
     Args:
-        paths: of all resources.
-        callers: who is connected now.
+        paths: The paths of all existing resources.
+        callers: The callers that are currently connected.
+
+    Returns:
+        A message that explains the mistake and how to correct it, or "" if there is no mistake.
     """
     match act, [*arguments]:
         case Act.GRANT, [str(), str(path), _]:
@@ -56,8 +61,12 @@ def why_not_meant(
 
 
 def _why_no_place(path: str, paths: Iterable[str]) -> str:
-    """People write `orders/*` or `/orders` for what is below `orders`. It may also be a path as it stands."""
-    path = path.rstrip("/")  # one behind makes no difference
+    """Return an error message if a grant's path looks like a pattern, such as `orders/*` or `/orders`, or else "".
+
+    Users write such paths when they mean everything below `orders`. The path is accepted if a resource really exists
+    under that literal name.
+    """
+    path = path.rstrip("/")  # a trailing slash is insignificant
     if not path.startswith("/") and not path.endswith("*"):
         return ""
     if any(each == path or each.startswith(f"{path}/") for each in paths):
@@ -71,7 +80,10 @@ def _why_no_place(path: str, paths: Iterable[str]) -> str:
 
 
 def _why_no_certificate(meant: Caller, access: AccessMachine, callers: Iterable[Caller]) -> str:
-    """A revocation under a wrong name would leave the certificate valid."""
+    """Return an error message if the certificate to revoke is known to belong to another user, or else "".
+
+    A revocation under the wrong user name would leave the certificate valid.
+    """
     shown = shown_by(meant.serial, access, callers)
     valid = shown.difference(access.revoked_for(meant.serial))
     if valid and meant.name not in shown:
@@ -80,7 +92,7 @@ def _why_no_certificate(meant: Caller, access: AccessMachine, callers: Iterable[
 
 
 def _certificate_in(act: str, arguments: Sequence[object]) -> Caller | None:
-    """Return the certificate that an act revokes; None for any other act."""
+    """Return the certificate that an admin command revokes, or None for any other type of command."""
     match act, [*arguments]:
         case Act.REVOKE_CERTIFICATE, [str(user), str(serial)]:
             return Caller(full_name(user), plain_serial(serial))
@@ -88,7 +100,7 @@ def _certificate_in(act: str, arguments: Sequence[object]) -> Caller | None:
 
 
 def shown_by(serial: str, access: AccessMachine, callers: Iterable[Caller]) -> set[str]:
-    """Return who has shown the certificate of this number, as far as the cluster remembers."""
+    """Return the users who are known to have presented a certificate with this serial number."""
     known = {*callers, *access.owners.values(), *(Caller(*act[2:4]) for act in access.acts)}
     return {each.name for each in known if each.name and each.serial == serial}
 
@@ -96,35 +108,44 @@ def shown_by(serial: str, access: AccessMachine, callers: Iterable[Caller]) -> s
 _audit = logging.getLogger("copycat.audit")
 
 ACT_BYTES_MAX = 4096
-"""Any client may ask, and the log also has the acts that were refused."""
+"""The maximum size of an encoded admin command. Any client can send one, and even refused ones are logged."""
 
 BY_REQUEST = frozenset(Act) - {Act.MEMBERS, Act.BACKUP}
-"""The acts that clients name themselves. The leader notes the others."""
+"""The admin commands that a client may send directly.
+
+The leader logs the others itself, when it handles a membership change or a backup request.
+"""
 
 
 class Administration:
-    """The acts that one leader has proposed, and the clients that wait for them. `state`: of this server.
+    """Proposes admin commands on the leader, responds once they are applied, and writes the audit log.
 
     Args:
-        callers: finds who is connected to this server.
-        confirm: see there.
+        state: Provides this server's replicated state.
+        callers: Returns the callers that are connected to this server.
+        confirm: Runs a callback once a quorum has confirmed that this server is still the leader.
 
     Attributes:
-        deeds: what others will wonder about, in words; who tells them empties it.
+        manual_actions: Descriptions of recent operator actions that may surprise other users. The health checks remove
+            them from the list, and report them as incidents.
     """
 
     def __init__(self, state: HasState, callers: Callable[[], Iterable[Caller]], confirm: Confirm) -> None:
         self._state = state
         self._callers = callers
         self._confirm = confirm
-        self._waiting: deque[Callable[[AdministrationDone], None]] = deque()  # in the order of the log
-        self._revoking: list[Caller] = []  # certificates in the revocations of administrators that are in flight
+        self._waiting: deque[Callable[[AdministrationDone], None]] = deque()  # in log order
+        self._revoking: list[Caller] = []  # certificates that an administrator's in-flight command revokes
         self._told: set[LackedRight] = set()
-        self._last: tuple[object, ...] = ()  # the latest act, and what came of it
+        self._last: tuple[object, ...] = ()  # the latest admin command and its refusal, if any
         self.deeds: list[str] = []
 
     def ask(self, admission: Admission, origin: Origin, frame: bytes) -> None:
-        """Do what a client asks for. Raises ProtocolError."""
+        """Validate the admin command in an ACCESS frame, and then propose, answer or refuse it.
+
+        Raises:
+            ProtocolError: When the frame is malformed.
+        """
         request, asked = read_request(frame)
         level, what = _needed_by(asked)
         if not admission.knows(level):
@@ -143,7 +164,8 @@ class Administration:
             if refusal is not None:
                 self._confirm(origin, partial(answer, origin, request, refusal))
                 return
-        if administers:  # others are refused by the log, which keeps that they tried
+        # Commands of other callers are refused when they are applied, so that the log records the attempt.
+        if administers:
             paths = (host.path for host in hosts.values())
             if why := why_not_meant(asked.act, asked.arguments, access, paths, self._callers()):
                 refusal = AccessOutcome(error=one_line(why), is_final=True)
@@ -157,9 +179,9 @@ class Administration:
                 self._revoking.remove(certificate)
             is_final = done.refusal is not None and not _may_pass(done)
             found = done.found
-            if asked.act == Act.LOG and found is not None:  # each member knows of other refusals
+            if asked.act == Act.LOG and found is not None:  # denials are not replicated, so add the leader's own
                 latest = self._state.executor.access.refusals.latest()
-                refusals = [[at, name, rights, path] for at, (name, rights, path, _) in latest]  # for release 0.3, too
+                refusals = [[at, name, rights, path] for at, (name, rights, path, _) in latest]  # release 0.3's format
                 found = {**found, "refusals": refusals, "attempts": [each.attempt for _, each in latest]}
             answer(origin, request, AccessOutcome(done.index, why_refused(done), is_final, found))
 
@@ -168,19 +190,20 @@ class Administration:
             self._revoking.append(certificate)
 
     def _refusal_to_replace(self, meant: Caller, *, administers: bool) -> AccessOutcome | None:
-        """Refuse a revocation that could replace another one, as it would below Level.REVOCATIONS_KEPT.
+        """Refuse a revocation that could overwrite another revocation with the same serial number.
 
-        Args: meant: The certificate to revoke.
-
-        Returns:
-            The refusal, or None if the revocation may go into the log.
+        This is needed only below the feature level `REVOCATIONS_KEPT`.
 
         Args:
-            administers: Whether the caller may administer, by the acts that are applied.
+            certificate: The certificate to revoke.
+            is_admin: Whether the caller is an administrator, according to the commands applied so far.
+
+        Returns:
+            The refusal, or None if the revocation may be appended to the log.
         """
         retry = AccessOutcome(error="another act of administration is in flight")
         if not administers:
-            return retry if self._waiting else None  # an act in flight may give this caller the right
+            return retry if self._waiting else None  # a command in flight may make this caller an admin
         if any(each.serial == meant.serial and each != meant for each in self._revoking):
             return retry
         before = self._state.executor.access.revoked.get(meant.serial, meant.name)
@@ -194,14 +217,17 @@ class Administration:
         return AccessOutcome(error=one_line(why), is_final=True)
 
     def _tell_usage(self, admission: Admission, origin: Origin, request: int) -> None:
-        """Answer with the quotas that the caller may see, and their use. Any team may ask, so it costs no entry."""
+        """Send the caller the limits and usage of the quotas that it may see.
+
+        Any team may send this request, so it is not written to the log.
+        """
         executor = self._state.executor
         rights = executor.access.rights_of(origin.caller)
         usage = [row for row in admission.quota_usage() if rights is None or rights.sees_quota(row[0])]
         answer(origin, request, AccessOutcome(executor.applied_index, found={"usage": usage}))
 
     def why_no_metrics(self, caller: Caller) -> str:
-        """Return why this caller may not read what this member counts, leader or not; "" if it may."""
+        """Return why `caller` may not read this member's metrics, or "" if it may. This also works on a follower."""
         rights = self._state.executor.access.rights_of(caller)
         if rights is None:
             return ""
@@ -220,8 +246,10 @@ class Administration:
         arguments: Sequence[str | int],
         then: Callable[[AdministrationDone], None],
     ) -> None:
-        """Log that the caller does this, and call `then` with the result. Raises ProtocolError for an act that is too
-        long.
+        """Append an admin command from `caller` to the log, and call `on_applied` with its outcome.
+
+        Raises:
+            ProtocolError: When the encoded command is too large.
         """
         blob = encode_msgpack([act, *caller, arguments])
         if len(blob) > ACT_BYTES_MAX:
@@ -230,7 +258,7 @@ class Administration:
         self._waiting.append(then)
 
     def applied(self, done: AdministrationDone) -> None:
-        """One of them was applied."""
+        """Write an applied admin command to the audit log, and run the callback that waits for its outcome."""
         caller = in_line(done.caller.name) or "a caller without a certificate"
         who = f"{caller} ({done.caller.serial or 'no certificate'})"
         refusal = "" if done.refusal is None else one_line(done.refusal.message)
@@ -238,7 +266,8 @@ class Administration:
         if is_denied:
             self._told.add(attempt(done.caller, done.act, done.arguments))
         before, self._last = self._last, (done.caller, done.act, done.arguments, refusal)
-        if before != self._last or not _may_pass(done):  # the client asks for such an act ten times a second
+        # Log a repeated temporary refusal only once, because the client retries ten times a second.
+        if before != self._last or not _may_pass(done):
             _audit.log(
                 logging.WARNING if is_denied else logging.INFO,
                 "%s: %s%s",
@@ -256,8 +285,11 @@ class Administration:
         self._waiting.popleft()(done)
 
     def tell_refusals(self) -> None:
-        """Log what was refused, or would have been, once for each user, right and path. Acts that were refused are
-        logged each time."""
+        """Write new permission denials to the audit log, once for each combination of user, right and path.
+
+        This includes calls that would have been denied if permissions were enforced. Refused admin commands are logged
+        separately, each time.
+        """
         refusals = {each for _, each in self._state.executor.access.refusals.latest()}
         self._tell(refusals)
         self._told = refusals
@@ -277,19 +309,23 @@ class Administration:
         self._told |= refusals
 
     def forget(self) -> None:
-        """This server leads no more."""
+        """Forget the pending admin commands and the logged denials, after this server has stepped down."""
         self._waiting.clear()
         self._revoking.clear()
         self._told.clear()
 
 
 def _may_pass(done: AdministrationDone) -> bool:
-    """Whether the act was refused for a reason that may be over soon."""
+    """Return whether the admin command was refused for a temporary reason, so that a retry may succeed."""
     return done.refusal is not None and done.refusal.kind == StrangersError.__name__
 
 
 def read_request(frame: bytes) -> tuple[int, AccessRequest]:
-    """The number of a request, and what it asks for. Raises ProtocolError."""
+    """Decode an ACCESS frame into its request id and its admin command.
+
+    Raises:
+        ProtocolError: When the frame is malformed, or clients may not send this command.
+    """
     _, request = unpack(HEADER_ACCESS, frame)
     asked = decode_access_request(frame[HEADER_ACCESS.size :])
     if asked.act not in BY_REQUEST:
@@ -298,7 +334,7 @@ def read_request(frame: bytes) -> tuple[int, AccessRequest]:
 
 
 def _needed_by(asked: AccessRequest) -> tuple[Level, str]:
-    """Return the level that every member must know before this can be done, and what that is about."""
+    """Return the feature level that an admin command requires, and the feature's name for error messages."""
     if asked.act == Act.END_SESSION:
         return Level.SESSION_NAMES, "how to end sessions"
     if asked.act in (Act.QUOTA, Act.QUOTAS):
@@ -313,19 +349,23 @@ def _needed_by(asked: AccessRequest) -> tuple[Level, str]:
 
 
 def refuse_for_now(origin: Origin, frame: bytes, what: str = "permissions") -> None:
-    """Not every member knows `what`. Raises ProtocolError."""
+    """Refuse the admin command in `frame`, because not every member supports `feature` yet.
+
+    Raises:
+        ProtocolError: When the frame is malformed.
+    """
     request, _ = read_request(frame)
     why = f"not every member knows {what} yet: `copycat status` says who holds the level of copycat back"
     answer(origin, request, AccessOutcome(error=why, is_final=True))
 
 
 def answer(origin: Origin, request: int, outcome: AccessOutcome) -> None:
-    """Tell the client what became of its request."""
+    """Send a client the outcome of its admin command."""
     origin.send(HEADER_ACCESS.pack(Tag.ACCESS_ANSWER, request) + encode_msgpack(outcome))
 
 
 def why_refused(done: AdministrationDone) -> str:
-    """In words; "" when it was done."""
+    """Return the error message for a refused admin command, or "" if the command succeeded."""
     if done.refusal is None:
         return ""
     return (NOT_ALLOWED if done.refusal.kind == PERMISSION_DENIED else "") + one_line(done.refusal.message)

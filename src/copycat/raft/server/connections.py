@@ -1,15 +1,17 @@
-"""Connections to the other members, and the way back to each client.
+"""Connections to the other members, and the return path for responses to each client.
 
-Each member dials every other one, and sends on the connection that it dialled. It receives on the connections that the
-others dialled. So two members never compete over one connection, and the member that needs a broken link redials at
-once. If that redial is *refused*, this is the evidence for an early election (protocol §3.3).
+Each member dials every other member, and sends on the connection that it dialled, which is called a *link*. It receives
+on the connections that the others dialled. Two members thus never compete for one connection, and the member that needs
+a broken link redials at once. If that redial is *refused*, the peer is presumed dead, which justifies an early election
+(protocol §3.3).
 
-A connection may stand but be silent; then it is dialled again (`LinkCheck`). While there is no link to a member,
-consensus messages use the connection that the member has opened, so that an election need not wait for a second dial. A
-caller that this member does not know as a member is always answered on its own connection. It may be a leader that
-joined while this member was away, and must bring this member up to date before it can be dialled.
+A link may stay open but deliver nothing; it is then redialled (see `LinkMonitor`). While there is no link to a member,
+Raft messages use the inbound connection from that member, so that an election does not have to wait for a second dial.
+A caller that is not in this member's configuration always gets its responses on its own connection. It may be a leader
+that joined while this member was down, and it must bring this member up to date before this member can dial it.
 
-An answer reaches its client over the client's own connection, or through the follower that it is connected to.
+A response reaches a client either over the client's own connection, or through the follower that the client is
+connected to.
 
 Source: protocol §2.5, §3.9, §5.8.
 """
@@ -61,16 +63,17 @@ LinkEvent = Reachable | Unreachable | SignOfLife
 
 
 class Peers:
-    """The outgoing links of one member.
+    """Maintains this member's outgoing connections (links) to the other members, and sends frames over them.
 
-    greet(link) and post(event) are called on the loop; `greet` may raise HandshakeError. `post` takes what the core
-    should know of a link: that it stands, that it does not, and, a few times a second, that a large frame is
-    arriving.
+    The callbacks run on the event loop.
 
     Args:
-        dial_timeout: how long to wait for an answer, in seconds, to a dial or on a link.
-        heartbeat: the longest pause, in seconds, between dials of a member that is down and may come back as an older
-            copy that does not dial this one. It is then greeted before it votes (protocol §2.8).
+        on_handshake: Called with each new link. It may raise `HandshakeError` to reject the peer.
+        post: Receives the events for the Raft core: a link is up, a link is down, or a large frame is still arriving.
+        dial_timeout: Seconds to wait for a response, both when dialling and on an established link.
+        heartbeat: The maximum number of seconds between dials of a member that is down, and that may restart from a
+            rolled-back directory without dialling this member. The handshake then happens before that member votes
+            (protocol §2.8).
     """
 
     def __init__(
@@ -95,38 +98,44 @@ class Peers:
         self._heartbeat = heartbeat
         self._tasks = TaskOwner(f"{identity.member.id}-peers")
         self._links: dict[str, Connection] = {}
-        self._calls: dict[str, Connection] = {}  # the latest connection that each member has opened
-        self._unflushed: dict[str, Connection] = {}  # sent to since `flush`
-        self._told: set[str] = set()  # members sent to since the last look; never iterated, so order does not matter
+        self._calls: dict[str, Connection] = {}  # the latest one from each member
+        self._unflushed: dict[str, Connection] = {}  # sent to since the last `flush`
+        # The members that were sent a frame since the last link check. The set is never iterated, so its order cannot
+        # affect determinism.
+        self._told: set[str] = set()
         self._checks: dict[str, LinkCheck] = {}
-        self._called: dict[str, asyncio.Event] = {}  # set when a member connects, to end the pause before its redial
+        # Each event is set when that member connects to this one, which cuts the redial backoff short.
+        self._called: dict[str, asyncio.Event] = {}
         self._clients_frames = ClientFrames()
         self._timer: asyncio.TimerHandle | None = None
         self._dialled: dict[str, asyncio.Task[None]] = {}
-        self.failures: dict[str, str] = {}  # why the latest dial of each unreachable member failed
+        self.failures: dict[str, str] = {}  # why the last dial of each unreachable member failed
 
     def start(self) -> None:
-        """Dial every other member, and keep dialling; again when there are more."""
+        """Start a dial task for each other member that has none. Call this again after members were added."""
         for member in self._others():
             if member.id not in self._dialled:
                 self._dialled[member.id] = self._tasks.start(self._keep_dialled(member), name=f"dial-{member.id}")
 
     def forget_others(self) -> None:
-        """Stop dialling those that are no longer members."""
+        """Cancel the dial tasks of members that are no longer in the configuration."""
         names = [member.id for member in self._others()]
         for name in [name for name in self._dialled if name not in names]:
             self._dialled.pop(name).cancel()
             self.failures.pop(name, None)
 
     def redial(self, names: Iterable[str]) -> None:
-        """These have started: dial those without a link now, also if a dial waits for a machine that was off."""
+        """Dial the given members now if they have no link, because they are known to have restarted.
+
+        This cancels any dial that is still waiting for a host that was switched off.
+        """
         for name in names:
             if name in self._dialled and name not in self._links and not self._tasks.is_closed:
                 self._dialled.pop(name).cancel()
                 self.start()
 
     def _find(self, known: Member) -> Member:
-        """The member with its present address; `known` itself, if it is no longer a member."""
+        """Return the member `known` with its current address, or unchanged if it has left the configuration."""
         return next((member for member in self._others() if member.id == known.id), known)
 
     def _others(self) -> list[Member]:
@@ -134,15 +143,19 @@ class Peers:
 
     @property
     def up(self) -> list[str]:
-        """The members whose link stands, in order."""
+        """The sorted ids of the members to which a link is established."""
         return sorted(self._links)
 
     def is_up(self, member: str) -> bool:
-        """Whether the link to this member stands."""
+        """Return whether the outgoing connection to `member` is established."""
         return member in self._links
 
     def called(self, member: str, connection: Connection) -> None:
-        """A member has connected, so it can be reached. Perhaps it did because it does not hear us."""
+        """Record a new inbound connection from `member`, which shows that the member is reachable.
+
+        The member may have reconnected because it receives nothing from this one. If so, the outgoing link is
+        redialled.
+        """
         self._calls[member] = connection
         connection.on_close.append(lambda _connection, _error: self._call_ended(member, connection))
         if (called := self._called.get(member)) is not None:
@@ -155,11 +168,15 @@ class Peers:
             del self._calls[member]
 
     def send(self, member: str, frame: bytes) -> bool:
-        """Send a frame if there is a connection. Returns whether there was; the frame may still be lost with it."""
+        """Queue a frame for `member`, to be written at the next `flush`.
+
+        Returns:
+            Whether there was a connection. The frame is still lost if that connection breaks.
+        """
         is_clients = frame[0] in OF_CLIENTS
         link = self._links.get(member)
         if link is None:
-            # Clients' frames keep their order, so they wait for the link.
+            # Client frames must stay in order, so they use only the outgoing link of a member that is being dialled.
             link = self._calls.get(member) if not is_clients or member not in self._dialled else None
             if link is None:
                 return False
@@ -171,23 +188,23 @@ class Peers:
         return True
 
     def reads_held(self, member: str) -> bool:
-        """Whether this member reads appends that say how much the leader has on its own disk."""
+        """Return whether `member` can decode appends that carry the leader's own durable index (`held_index`)."""
         return self._identity.reads_held.get(member, False)
 
     def tell(self, member: str, frame: bytes) -> None:
-        """Send a frame of consensus now, if there is a connection."""
+        """Write a Raft message to `member` immediately, or drop it if there is no connection."""
         link = self._links.get(member) or self._calls.get(member)
         if link is not None:
             link.send_now([frame])
             self._told.add(member)
 
     def send_all(self, frame: bytes) -> None:
-        """Send to every member whose link stands."""
+        """Send a frame to every member to which a link is established."""
         for link in self._links.values():
             link.send(frame)
 
     def flush(self) -> None:
-        """Write what was sent this turn."""
+        """Write the frames that `send` has queued since the last flush."""
         if self._unflushed:
             links, self._unflushed = self._unflushed, {}
             self._told.update(links)
@@ -195,7 +212,7 @@ class Peers:
                 link.flush()
 
     async def close(self) -> None:
-        """Close every link and stop dialling."""
+        """Close all outgoing connections, and stop dialling."""
         if self._timer is not None:
             self._timer.cancel()
         self._clients_frames.close()
@@ -207,16 +224,16 @@ class Peers:
                 link.close()
             self._links.clear()
 
-    # -- whether they are heard --------------------------------------------------------------------------------------
+    # -- liveness checks ---------------------------------------------------------------------------------------------
 
     def _look(self) -> None:
-        """Ask the members that are silent, and redial those that do not answer."""
+        """Probe the members that have been silent, and redial the members that have not responded to a probe."""
         told, self._told = self._told, set()
         for member, link in list(self._links.items()):
             call = self._calls.get(member)
             received = [getattr(each, "received_bytes", None) for each in (link, call)]
             if received == [None, None]:
-                continue  # a transport that does not tell
+                continue  # this transport does not count received bytes
             is_receiving = getattr(call, "is_receiving", False)
             advice = self._checks[member].look(
                 sum(filter(None, received)), is_told=member in told, is_receiving=is_receiving
@@ -236,8 +253,8 @@ class Peers:
         called = self._called[member.id] = asyncio.Event()
         self._checks[member.id] = LinkCheck(looks=max(1, round(self._dial_timeout / LOOK_S)))
         backoff = Backoff(0.05, 1.0, random=self._random)
-        stood: Address | None = None  # where it was last
-        missed = 0  # dials since it could be reached
+        stood: Address | None = None
+        missed = 0  # since the member was last reachable
         while True:
             member = self._find(member)
             places = self._identity.addresses.places_of(member)
@@ -253,7 +270,8 @@ class Peers:
                 self._meet(place, link)
             except DialError as error:
                 self._note_failure(member, place, error.reason)
-                # Refusal is evidence only after a link: before, it may be a firewall or an address that has moved.
+                # A refused connection shows that the peer is dead only if this address worked before. Otherwise the
+                # cause may be a firewall or an outdated address.
                 self._post(Unreachable(member.id, error.refused and stood == address))
                 if error.refused and self._identity.may_be_overlooked:
                     pause_max = self._heartbeat
@@ -266,21 +284,28 @@ class Peers:
                 stood = address
                 await self._until_closed(member.id, link)
                 continue
-            # Counted from the beginning of the dial: one that timed out has waited long enough. A member that connects
-            # can be reached, and is redialled at once.
+            # The backoff counts from the start of the dial, so a dial that timed out is retried at once. So is the dial
+            # of a member that connects to this one, because it is evidently reachable.
             missed += 1
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout_at(began + min(backoff.next_delay(), pause_max)):
                     await called.wait()
-                    missed = 0  # it has said where it is
+                    missed = 0  # the member has just announced its address
 
     def _note_failure(self, member: Member, place: Member, reason: str) -> None:
-        """Note why a member cannot be reached where it should be; what is wrong elsewhere would only mislead."""
+        """Record why a dial of `member` failed.
+
+        A failure at a fallback address does not overwrite an earlier reason, because it would mislead the operator.
+        """
         if place == member or member.id not in self.failures:
             self.failures[member.id] = reason
 
     def _meet(self, member: Member, link: Connection) -> None:
-        """Greet the member. Raises HandshakeError, and closes the link, if another answered or it refuses this one."""
+        """Check that the expected member answered on a new link, and process its hello.
+
+        Raises:
+            HandshakeError: When a different server answered, or the handshake is rejected. The link is then closed.
+        """
         try:
             hello = decode_hello(link.peer_hello)
             if hello.role != "member" or hello.member_id != member.id:
@@ -311,14 +336,18 @@ class Peers:
 
 LOOK_S = 0.25
 PATIENCE_MAX = 16
-CALLED_LOOKS = 20  # a member that connects twice within so many looks does not hear us
+# A member that connects twice within this many checks is assumed to receive nothing over the outgoing link.
+CALLED_LOOKS = 20
 
 QUESTION = encode_message(PollRequest(term=0, last_index=0, last_term=0))
-"""Any member answers this, in any role, and it changes nothing, because members do not vote in a term that is over."""
+"""A pre-vote request for term 0, which serves as a ping to check that a link still works.
+
+A member in any role responds to it. It has no other effect, because no member votes in a past term.
+"""
 
 
 class Advice(enum.Enum):
-    """The advice what to do about a link."""
+    """The action that a `LinkMonitor` recommends for a link."""
 
     NOTHING = enum.auto()
     ASK = enum.auto()
@@ -326,33 +355,37 @@ class Advice(enum.Enum):
 
 
 class LinkCheck(Struct, kw_only=True):
-    """Whether one member still hears us, which the end of a link tells far too late.
+    """Detects an outgoing connection that is still open but no longer delivers frames to the peer.
 
-    A link that loses packets for a while stands, and stays silent for as long again when it loses none any more: TCP
-    repeats what was not acknowledged ever more seldom. So links are looked at, a few times a second. A member that was
-    sent something and says nothing for a look is asked; if it says nothing for a second then, it is dialled again. A
-    member that takes in a large frame cannot answer yet: so one that has received part of a frame, and has nothing to
-    say, says so.
+    TCP reports such a failure far too late. After a period of packet loss, a connection stays silent for about as long
+    again, because TCP retransmits with exponential backoff. Links are therefore checked a few times a second. A member
+    that was sent a frame and stays silent for one check is probed. If it then stays silent for about a second, it is
+    redialled. A member that is receiving a large frame cannot respond yet, so it sends a probe itself to show that it
+    is alive.
 
-    Silence is counted in looks, not in time: a loop that stood still has looked once, and reads what waited in its
-    sockets before it looks again. Nothing is done for each frame, and no clock is read.
+    Silence is measured in checks, not in time. A stalled event loop thus counts only one check, and reads its sockets
+    before the next one. There is no work per frame, and no clock is read.
 
     Source: protocol §3.9.
 
     Attributes:
-        looks: after so many without a frame, the member is dialled again. The closed link may have carried a frame that
-            takes longer, so each time twice as many are allowed.
+        silent_checks_max: The number of silent checks after which the member is redialled. The limit doubles after each
+            redial, because the closed link may have been carrying a frame that needs longer.
     """
 
     looks: int
-    silent: int = 0  # looks without a frame since something was sent
-    received: int = 0  # bytes, at the last look
+    silent: int = 0  # checks without incoming data since a frame was sent
+    received: int = 0  # as of the last check
     patience: int = 1
-    called: int = 0  # for how many more looks its latest connection counts
+    called: int = 0  # checks until the last inbound connection stops counting as recent
 
     def look(self, received: int, *, is_told: bool, is_receiving: bool) -> Advice:
-        """received: bytes from this member on the connections there are. is_told: something was sent since the last
-        look. is_receiving: a frame of its has begun to arrive.
+        """Run one periodic check of the link, and return the action to take.
+
+        Args:
+            received: The total number of bytes received from the member on its current connections.
+            has_sent: Whether a frame was sent to the member since the last check.
+            is_receiving: Whether a frame from the member has partly arrived.
         """
         self.called = max(0, self.called - 1)
         if received != self.received:
@@ -369,12 +402,14 @@ class LinkCheck(Struct, kw_only=True):
         return Advice.ASK if self.silent == 1 else Advice.NOTHING
 
     def linked(self) -> None:
-        """Start over: there is a new link to the member."""
+        """Reset the counters after a new link to the member is established."""
         self.silent = self.called = 0
 
     def calls(self) -> Advice:
-        """The member has connected, though there is a link to it. It may not hear that link: most likely so if it owes
-        us an answer, or connects again and again.
+        """Return whether to redial after the member has reconnected while the outgoing link is still open.
+
+        The outgoing link is probably broken if a response from the member is overdue, or if the member reconnects
+        repeatedly.
         """
         is_doubtful = self.silent > 0 or self.called > 0
         self.called = CALLED_LOOKS
@@ -383,17 +418,17 @@ class LinkCheck(Struct, kw_only=True):
 
 OF_CLIENTS = frozenset((Tag.FORWARD, Tag.FORWARD_MANY, Tag.RELAY, Tag.RELAY_MANY))
 
-UNSENT_BYTES_MAX = 64 << 10  # that wait within a link: 50 ms at 10 Mbit/s
-WAITING_BYTES_MAX = 64 << 20  # beyond, the link is given up, as one whose other end does not read
-PAUSE_S = 0.002  # until a full link is looked at again
+UNSENT_BYTES_MAX = 64 << 10  # buffered in one link: 50 ms at 10 Mbit/s
+WAITING_BYTES_MAX = 64 << 20  # above this, the peer is not reading and the link is aborted
+PAUSE_S = 0.002
 
 
 class ClientFrames:
-    """Clients' frames on their way between members, which let the members' own messages pass.
+    """Queues forwarded client frames so that they do not delay Raft messages on the same connection.
 
-    Both go over one link. Megabytes of commands, or of answers, would keep a few words of consensus waiting for longer
-    than an election timeout. So a link is handed no more of them than it has room for. The others wait here, in order,
-    until it has sent those, and are dropped when it ends.
+    Megabytes of commands or responses could delay a small Raft message for longer than an election timeout. Client
+    frames are therefore written to a link only while its send buffer is small. The rest wait here in order, and are
+    dropped if the link closes.
 
     Source: protocol §3.9, §5.8.
     """
@@ -405,8 +440,9 @@ class ClientFrames:
         self._timer: asyncio.TimerHandle | None = None
 
     def send(self, link: Connection, frame: bytes) -> None:
-        """Send it when there is room, after all that was sent here before."""
-        if link.is_closed:  # perhaps by an earlier frame of this turn, and any number may follow
+        """Send `frame` on `link`, or queue it behind earlier frames if the link's send buffer is full."""
+        # An earlier frame in this event-loop iteration may have aborted the link, and many more frames may follow.
+        if link.is_closed:
             return
         waiting = self._waiting.get(link)
         if waiting is None:
@@ -436,52 +472,60 @@ class ClientFrames:
             self._timer = self._loop.call_later(PAUSE_S, self._go_on)
 
     def close(self) -> None:
-        """Drop all that waits."""
+        """Drop all queued frames, and cancel the timer."""
         if self._timer is not None:
             self._timer.cancel()
         self._waiting.clear()
         self._bytes.clear()
 
 
-YOUNG_MS = 5_000  # a connection younger than this proves that its process is alive, and is not closed to test it
-RETURN_MS = 1_000  # a live process whose connection was closed is back within this: it dials at once, and 50 ms later
+# A connection younger than this proves that its process is alive, so it is not closed as a test.
+YOUNG_MS = 5_000
+# A live process reconnects within this time, because it redials at once and again after 50 ms.
+RETURN_MS = 1_000
 
 
 class MemberConnections:
-    """The connections that other members have opened, and which start of each member it was.
+    """Tracks the inbound connections of other members, and detects two processes that claim the same member id.
 
-    If two processes claim to be the same member, the connected one wins. To test it we close its connection: a live
-    process reconnects at once, and the other is let in only if that has not happened.
+    The process that is already connected wins. To test whether it is still alive, its connection is closed. A live
+    process reconnects at once, and the second process is accepted only if that does not happen.
     """
 
     def __init__(self) -> None:
-        self._members: dict[Connection, tuple[Hello, int]] = {}  # what was said last, since when
-        self._hung_up_ms: dict[str, int] = {}  # when a member's connection was closed to see whether it comes back
+        self._members: dict[Connection, tuple[Hello, int]] = {}  # latest hello, and its time in ms
+        # When each member's connection was closed to test whether its process reconnects.
+        self._hung_up_ms: dict[str, int] = {}
 
     def add(self, connection: Connection, hello: Hello, now_ms: int) -> None:
-        """The member has said hello on this connection, for the first time or again."""
+        """Record the first or a repeated hello that a member has sent on `connection`."""
         if connection.is_closed:
-            return  # its end was reported before, and will not be again
+            return  # its close callback has already run, so nothing would remove the entry
         self._members[connection] = (hello, now_ms)
 
     def remove(self, connection: Connection) -> None:
-        """Remove a connection that has ended."""
+        """Forget a connection that has closed."""
         self._members.pop(connection, None)
 
     def who(self, connection: Connection) -> str | None:
-        """The id of the member that has opened this connection."""
+        """Return the id of the member that sent a hello on `connection`, or None if there is none."""
         caller = self._members.get(connection)
         return caller[0].member_id if caller is not None else None
 
     @property
     def standing(self) -> dict[Connection, Hello]:
-        """The latest hello on each connection that is open."""
+        """The open member connections, each with the latest hello received on it."""
         return {connection: hello for connection, (hello, _) in self._members.items() if not connection.is_closed}
 
     def check_only_one(self, hello: Hello, latest: MemberStart | None, now_ms: int) -> None:
-        """Make sure that this hello is not from a second process of a member that is connected. Raises HandshakeError.
+        """Reject a hello from a second process that claims the id of a member that is already connected.
 
-        `latest` is the start of it that is known here: that one is never kept waiting.
+        Args:
+            latest: The member's latest start that is known locally. The process with that start does not have to wait
+                for the other process to reconnect.
+
+        Raises:
+            HandshakeError: When another process with this member id is alive, or may still reconnect.
         """
         name = hello.member_id
         start = hello.lives.get(hello.member_id)
@@ -503,19 +547,22 @@ class MemberConnections:
             raise _is_taken(name)
 
     def hang_up_on(self, names: Container[str]) -> None:
-        """Close the connections of these members."""
+        """Close the connections of the members with the given ids."""
         for connection in [each for each, (hello, _) in self._members.items() if hello.member_id in names]:
             connection.close()
 
     def hang_up_on_earlier(self, starts: dict[str, MemberStart]) -> None:
-        """Close connections of members of which a later start is known. A live process reconnects, and learns of it."""
+        """Close the connections of member processes that a later start of the same member has superseded.
+
+        A process that is still alive reconnects, and learns of the later start in the handshake.
+        """
         for connection, (hello, _) in list(self._members.items()):
             if hello.member_id in starts and _is_other(hello, starts[hello.member_id]):
                 connection.close()
 
 
 def _is_other(hello: Hello, start: MemberStart) -> bool:
-    """Whether this hello is from another process of the same member than the one that made this start."""
+    """Return whether `hello` comes from a different run of the member than the run that `start` identifies."""
     said = hello.lives.get(hello.member_id)
     return said is not None and said.mark != start.mark
 
@@ -528,65 +575,71 @@ def _is_taken(name: str) -> HandshakeError:
 
 
 class Origin(Protocol):
-    """A way back to a client. Two that compare equal are the same connection of the same client.
+    """The return path for responses to a client, either direct or through a follower.
 
-    `caller` says whose connection that is. Of a batch that a follower has passed on, which it leaves as it is, it does
-    not.
+    Two origins that compare equal refer to the same client connection.
+
+    `caller` identifies the user of that connection. It is unknown for a forwarded command batch, because followers add
+    no caller header to batches.
     """
 
     @property
     def caller(self) -> Caller: ...
 
     def send(self, frame: bytes) -> None:
-        """Send if the connection still stands; otherwise the frame is dropped, and the client asks again elsewhere.
+        """Queue a frame for the client. It is written by `flush`, or at the end of the event-loop iteration.
 
-        It leaves with `flush`, or at the end of this turn of the loop.
+        If the connection has closed, the frame is dropped, and the client retries on another connection.
         """
 
     def answer(self, frames: list[bytes]) -> None:
-        """Send all these, in order: at once, or, through another member, with the next `Peers.flush`."""
+        """Send `frames` in order: immediately to a direct client, or at the next `Peers.flush` through a follower."""
 
     def flush(self) -> None:
-        """Write what was sent."""
+        """Write the frames that `send` has queued."""
 
 
 UNREAD_BYTES_MAX = 16 << 20
-"""What may wait for a client, or together for those on one connection, before answers to it are dropped."""
+"""The maximum number of bytes queued for one client, or for one connection, before responses are dropped."""
 
 
 @dataclass(slots=True, eq=False)
 class ClientConnection:
-    """A connection of clients to this very server. `route` is its number for the leader, never reused in a process;
-    `caller` says whose it is;
+    """A direct connection to this server, which one or more clients share.
 
-    When there is no room for all answers, those of each client wait in a line of their own, and small ones go first. If
-    very much waits, those with more than their share get a word in the place of an answer, which makes them ask for it
-    again, later than for those before it. So nothing waits here without bound, and nothing is lost. Should even such
-    words pile up, a notice makes all clients ask again once they have read.
+    When the socket cannot take all responses, each client gets its own queue, and small responses go first. If too many
+    bytes are queued, a client that exceeds its share gets a short refusal in place of each response, which makes it
+    retry later. The queues are thus bounded, and nothing is lost. If even the refusals pile up, a LEADER notice makes
+    all clients resend their requests once the queues have drained.
 
     Attributes:
-        takes_parts: whether they take large frames in parts.
+        route: The number that identifies this connection in frames forwarded to the leader. It is never reused within a
+            process.
+        caller: The authenticated user of the connection.
+        accepts_split_frames: Whether the clients accept large frames that are split into parts.
     """
 
     route: int
     connection: Connection
     caller: Caller = UNKNOWN_CALLER
     takes_parts: InitVar[bool] = False
-    sessions: set[int] = field(default_factory=set)  # that live here, while this server leads
-    delivered: dict[int, int] = field(default_factory=dict)  # sessions whose events go down here: which client's
-    announced: bytes = b""  # the LEADER frame it was sent last
-    settled: set[int] = field(default_factory=set)  # those of `delivered` that a leader has confirmed since
+    sessions: set[int] = field(default_factory=set)  # bound here, tracked only on the leader
+    # The sessions whose events are sent over this connection, each mapped to the number of its client.
+    delivered: dict[int, int] = field(default_factory=dict)
+    announced: bytes = b""
+    # The sessions in `event_sessions` that the leader has confirmed since the last LEADER notice.
+    settled: set[int] = field(default_factory=set)
     has_missed: bool = False
     queue: FairQueue = field(init=False)
     frame_max: int = field(init=False)
-    introduction: bytes = field(init=False)  # what goes before its frames when they are passed on
+    introduction: bytes = field(init=False)  # prefixed to frames that are forwarded to the leader
 
     def __post_init__(self, takes_parts: bool) -> None:
         if takes_parts and isinstance(self.connection, FramedConnection):
             self.connection.send_ahead_little()
         self.queue = FairQueue(self.connection, together=SHARE_BYTES)
         self.introduction = encode_caller(self.caller)
-        self.frame_max = getattr(self.connection, "max_frame", MAX_FRAME)  # a transport need not tell
+        self.frame_max = getattr(self.connection, "max_frame", MAX_FRAME)  # a transport may not define it
 
     def send(self, frame: bytes) -> None:
         if len(frame) > self.frame_max:
@@ -596,11 +649,11 @@ class ClientConnection:
         if queue.passes(frame):
             connection.send(frame)
             if connection.buffered_bytes > queue.together:
-                connection.flush()  # so that `writable` knows
+                connection.flush()  # keeps `writable` accurate
             return
         client = self._client_of(frame)
         if client is None:
-            connection.send(frame)  # little, and for many
+            connection.send(frame)  # small, and not specific to one client
             return
         if self._exceeds_share(client, len(frame)):
             frame = _ask_again_later(frame) or frame
@@ -610,7 +663,7 @@ class ClientConnection:
         queue.send(client, [frame])
 
     def _exceeds_share(self, client: int, size: int) -> bool:
-        """Whether too much waits, and more than others have for this client."""
+        """Return whether `size` more bytes would exceed both the connection's limit and this client's fair share."""
         lines = self.queue.lines
         if client not in lines or self.queue.size + size <= UNREAD_BYTES_MAX:
             return False
@@ -630,28 +683,32 @@ class ClientConnection:
         self.connection.flush()
 
     def asked(self, frame: bytes) -> None:
-        """A QUERY came. Its answer will name only the request: remember which client has requests of such numbers."""
-        if len(frame) > _REQUEST_AND_SESSION.size:  # a shorter one is refused when it is decoded
+        """Record which client sent a QUERY frame, so that its response and its session share one send queue.
+
+        The response carries only the request id, whose high bits are the client's number.
+        """
+        if len(frame) > _REQUEST_AND_SESSION.size:  # a shorter frame is rejected during decoding
             request, session_id = _REQUEST_AND_SESSION.unpack_from(frame, 1)
             if session_id in self.delivered:
                 self.delivered[session_id] = request >> REQUEST_BITS
 
     def has_room(self, session_id: int) -> bool:
-        """Whether what is sent to this session now would leave, and not wait behind more for it."""
+        """Return whether a frame for this session would be written now, without waiting in a queue."""
         return self.connection.writable and not self.has_waiting(session_id)
 
     def has_waiting(self, session_id: int) -> bool:
-        """Whether something that was sent to this session has not left yet."""
+        """Return whether frames for this session are still waiting in the send queue."""
         return self._name_of(session_id) in self.queue.lines
 
     def moved(self, session_id: int) -> None:
-        """The session lives on another connection now: drop what waits here, its client asks for it there."""
+        """Drop the queued frames of a session that has moved to another connection, where its client retries."""
         self.queue.forget(self._name_of(session_id))
 
     def _client_of(self, frame: bytes) -> int | None:
-        """A key for the client that a frame is for; None if it is for many, or for one that has no session yet.
+        """Return the key of the per-client send queue for `frame`, or None if it belongs in no such queue.
 
-        Frames for one client keep their order: it would ignore answers older than what it has seen.
+        None applies to frames for several clients, and for a client that has no session yet. Frames for one client must
+        stay in order, because the client ignores responses that are older than data it has already seen.
         """
         if frame[0] in _OF_SESSIONS:
             return self._name_of(_NUMBER.unpack_from(frame, 1)[0])
@@ -665,18 +722,21 @@ class ClientConnection:
 
 
 def _ask_again_later(frame: bytes) -> bytes | None:
-    """Make the frame after which a client asks for this answer again, after a pause; None: there is none."""
+    """Return a short OVERLOADED refusal to send in place of a response, so that the client retries later.
+
+    Returns None if this type of frame has no such refusal.
+    """
     if frame[0] == Tag.ANSWER:
         _, request, _, _ = HEADER_ANSWER.unpack_from(frame)
         return HEADER_QUERY_REFUSED.pack(Tag.QUERY_REFUSED, request, Reason.OVERLOADED)
-    if frame[0] == Tag.RESULTS:  # which the session keeps
+    if frame[0] == Tag.RESULTS:  # the session retains the results for the retry
         _, session_id, first, _, _, _ = HEADER_RESULTS.unpack_from(frame)
         return HEADER_REJECTED.pack(Tag.REJECTED, session_id, first, Reason.OVERLOADED)
     return None
 
 
 UNKNOWN = -1
-"""A client whose session has not asked anything yet."""
+"""The placeholder for the client number of a session that has not sent a query yet."""
 
 _NUMBER = struct_Struct("<Q")
 _REQUEST_AND_SESSION = struct_Struct("<QQ")
@@ -686,7 +746,7 @@ _OF_REQUESTS = frozenset({Tag.ANSWER, Tag.QUERY_REFUSED})
 
 @dataclass(slots=True, unsafe_hash=True)
 class RelayedClient:
-    """A client connected to the follower `member`."""
+    """The leader's return path to a client that is connected to the follower `member`."""
 
     member: str
     route: int
@@ -704,4 +764,4 @@ class RelayedClient:
         self.peers.flush()
 
 
-_RELAY = int(Tag.RELAY)  # looked up once: many frames have it
+_RELAY = int(Tag.RELAY)  # converted once, because it is on the hot path

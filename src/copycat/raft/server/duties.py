@@ -1,10 +1,11 @@
-"""Duties of a leader, which no client asks for: it ends silent sessions, writes down the time for timers, and so on.
+"""The leader's periodic tasks, such as expiring idle sessions and logging the time for pending timers.
 
-It also writes down the addresses of members that moved, and the types, commands and levels that all members know. A
-type can be created only once the log says that every member has it. So no member meets a type that it lacks.
+The leader also logs changed member addresses, and the state machine types, commands and feature levels that all members
+support. A resource type can be created only after the log records that every member supports it, so no member ever
+encounters an unknown type.
 
-It does that at each heartbeat, which wakes it anyway. One without other members has no heartbeats: it sleeps until
-something is due, and until the next beat at most.
+These tasks run on each heartbeat, when the leader is awake anyway. The leader of a single-member cluster sends no
+heartbeats. It sleeps until a task is due, but no longer than until the next beat of the process-wide periodic timer.
 
 Source: protocol §2.4, §3.4, §4.2, §4.3, §7.2, §7.3.
 """
@@ -29,17 +30,23 @@ from copycat.raft.server.identity import Identity
 from copycat.util.waiting import call_at_beat
 
 SHIPPED = "copycat."
-"""What the names of Copycat's own types begin with."""
+"""The prefix of the names of Copycat's built-in state machine types."""
 
 QUIET_MS = 600_000
 TIME_KEPT_MS = 500
 TIME_KEPT_SHARE = 100
-"""While a timer waits, the time is written this often, or after a hundredth of what is left. So if all members stop, it
-is late by as much, apart from the time for which they were down."""
+"""Sets how often the leader logs the time while a timer is pending.
+
+The leader logs the time every `TICK_INTERVAL_MS_MIN`, or after 1 % of the remaining delay if that is longer. If the
+whole cluster stops, the timer fires late by at most that interval plus the downtime.
+"""
 
 
 def propose_moves(raft: Raft, identity: Identity, post: Callable[[Event], None]) -> None:
-    """Propose to record the addresses that members have announced, once no other change of members is under way."""
+    """Propose a configuration with the members' newly announced addresses.
+
+    Nothing is proposed while another membership change is uncommitted.
+    """
     if raft.membership.index <= raft.commit_index:
         configuration = decode_configuration(raft.membership.body)
         moved = identity.moved(configuration)
@@ -48,11 +55,13 @@ def propose_moves(raft: Raft, identity: Identity, post: Callable[[Event], None])
 
 
 def propose_types(admission: Admission, machines: Machines, identity: Identity) -> None:
-    """Propose to record which types every member can run, and which commands these have, if that has changed and every
-    member has been heard.
+    """Propose a log entry that lists the state machine types and commands that every member supports.
 
-    New ones of Copycat's own wait until its newest level is in force: members of the earlier release would halt at what
-    is made of them, and could not be started again. A release that brings a type brings a level, too.
+    Nothing is proposed if the list is unchanged, or if some member has not announced its types yet.
+
+    New built-in types are withheld until Copycat's newest feature level is active. Otherwise, members on the previous
+    release would halt on resources of those types, and could not be restarted. Every release that adds a type also adds
+    a feature level.
     """
     allowed = machines.allowed
     common = identity.common_types(allowed)
@@ -63,26 +72,32 @@ def propose_types(admission: Admission, machines: Machines, identity: Identity) 
 
 
 def tick_due(timers: Timers, log_time: int) -> float:
-    """Return when the log is to say the time, by its own time; infinity without a timer. `log_time`: of the latest
-    entry."""
+    """Return the log time at which the leader should append a TICK entry, or infinity if no timer is pending.
+
+    Args:
+        log_time: The log time of the latest entry.
+    """
     due = timers.next_due()
     return inf if due is None else min(due, log_time + max(TIME_KEPT_MS, (due - log_time) // TIME_KEPT_SHARE))
 
 
 class LevelRaises:
-    """The raises of levels by a leader: once every member can go further, and all seem to stay as they are.
+    """Raises the cluster's feature levels once every member supports a higher level and the members have been stable.
 
-    A level is never lowered, and no earlier release can take part any more. So an upgrade, which goes member by member,
-    can be taken back for a while: until, for ten minutes, the same starts of the same members could be reached, and
-    said the same. A new cluster, where every member is as it was first started, has nothing to go back to: it has
-    everything from the beginning.
+    A feature level is never lowered, and raising it locks out older releases. To allow a rolling upgrade to be
+    reverted, the leader waits until all members have been reachable for ten minutes, without restarting or announcing
+    different levels. A new cluster, in which no member has restarted yet, has no older release to return to, so its
+    levels are raised at once.
 
-    A member that is alone may never run for so long, as a script, or may be one process of many that take over from one
-    another. So for it the ten minutes begin with the first start that could do the same, and include later ones.
-
-    `is_up`: whether the link to a member stands. `quiet_ms`: for how long nothing may have changed.
+    A single-member cluster may never run for ten minutes, for example in a script, or when many processes serve the
+    directory in succession. Its waiting period therefore starts with the first run that supported the same levels, and
+    includes later runs.
 
     Source: protocol §7.3.
+
+    Args:
+        is_up: Returns whether the connection to a given member is established.
+        quiet_ms: How long the members must stay unchanged before levels are raised.
     """
 
     def __init__(self, identity: Identity, is_up: Callable[[str], bool], quiet_ms: int = QUIET_MS) -> None:
@@ -92,14 +107,18 @@ class LevelRaises:
         self.begin()
 
     def begin(self) -> None:
-        """This member leads from now on."""
+        """Forget the observed member states and the proposed levels, at the start of a leadership."""
         self._seen: object = None
         self._since_ms = 0
-        self._asked: list[tuple[str, int]] = []  # proposed once: it will be applied, or this leadership ends
+        # Each level is proposed only once, because it is either applied or this leadership ends.
+        self._asked: list[tuple[str, int]] = []
 
     def propose(self, admission: Admission, in_force: Mapping[str, int], log_time: int, now_ms: int) -> None:
-        """If the time has come, raise the levels that every member can go to: Copycat's own, then those of types. All
-        in one turn, so that in a new cluster no client finds a resource that cannot do everything yet."""
+        """Propose the feature levels that all members support, if the members have been stable for long enough.
+
+        Copycat's own level is proposed first, then the levels of the state machine types. All are proposed together, so
+        that no client of a new cluster sees a resource whose features are not enabled yet.
+        """
         identity = self._identity
         others = [name for name in identity.ids if name != identity.member.id]
         seen = {
@@ -122,15 +141,18 @@ class LevelRaises:
 
 
 QUIET_HEARTBEATS = 4
-"""So long before it ends a session, a leader without other members looks at each heartbeat again: if it stood still
-itself, the session's keep-alives may have yet to be read, and to be gathered."""
+"""The number of heartbeat intervals before a session expires at which a single-member leader stops sleeping.
+
+From then on, the leader runs its tasks on every heartbeat. If its own process stalled, the session's keep-alives may
+still have to be read and batched.
+"""
 
 
 class Duties:
-    """Those of one member, while it leads.
+    """Schedules and runs the periodic tasks of a leader, such as session expiry, timer ticks and feature level raises.
 
     Attributes:
-        due_ms: when they are to be done next.
+        next_run_ms: The time at which the tasks are due next.
     """
 
     def __init__(self, driver: Driver, requests: ClientRequests, identity: Identity, rising: LevelRaises) -> None:
@@ -140,17 +162,23 @@ class Duties:
         self._requests = requests
         self._identity = identity
         self._rising = rising
-        self._timer: asyncio.TimerHandle | None = None  # of one without other members
+        self._timer: asyncio.TimerHandle | None = None  # used only in a single-member cluster
 
     def begin(self, admission: Admission) -> None:
-        """This member leads from now on, and has taken no command yet: what comes first in the log holds for all."""
+        """Propose feature levels and state machine types at the start of a leadership.
+
+        Call this before any command is admitted, so that these entries precede all commands in the log.
+        """
         self.due_ms = 0
         self._rising.begin()
         self._propose_levels(admission)
         propose_types(admission, self._driver.executor.machines, self._identity)
 
     def do(self, now: int) -> None:
-        """All there is to do now, in a turn of a leader that is ready."""
+        """Run all leader tasks, and schedule the next run.
+
+        The driver calls this only after the leader has applied the first entry of its term.
+        """
         driver = self._driver
         raft = driver.raft
         admission = self._requests.admission
@@ -171,7 +199,7 @@ class Duties:
             self._sleep(now)
 
     def _propose(self, admission: Admission, now: int) -> None:
-        """Add to the log what no client has asked for."""
+        """Propose the leader's own entries, such as state checks, session expiries and timer ticks."""
         driver = self._driver
         raft = self._driver.raft
         executor = self._driver.executor
@@ -184,9 +212,10 @@ class Duties:
         self._propose_levels(admission)
         if executor.access.refusals.noted:
             self._requests.administration.tell_refusals()
-        if executor.applied_index == raft.log.last_index:  # nothing waits to be applied
+        if executor.applied_index == raft.log.last_index:  # all entries are applied
             propose_types(admission, executor.machines, self._identity)
-            # No other entry carries the time, and a timer is due, or waits while nothing was written for long.
+            # Append a TICK if no other entry will advance the log time, and a timer is due or has been pending for a
+            # while without any write.
             if not admission.waiting and raft.time_at(now) >= tick_due(executor.context.timers, raft.log_time):
                 admission.add(ItemKind.TICK)
 
@@ -195,16 +224,19 @@ class Duties:
         self._rising.propose(admission, context.levels, context.time, self._driver.now_ms())
 
     def applied(self, now: int) -> None:
-        """Look at what was applied, which may have timers that are due before this member would wake."""
-        if self._driver.executor.is_late:  # so the next block is to come at once
+        """Bring the next run forward if the entries that were just applied set a timer that is due earlier."""
+        # Overdue timers are left, so the next block must be proposed at once.
+        if self._driver.executor.is_late:
             self.due_ms = now
             self._driver.wake()
         elif self._timer is not None and now + self._rest_ms(now) < self.due_ms:
             self._sleep(now)
 
     def _rest_ms(self, now: int) -> float:
-        """Return for how long there is nothing to do that cannot wait, if nothing comes meanwhile; a heartbeat at
-        least."""
+        """Return how long the leader can sleep before a timer tick or a session expiry needs attention.
+
+        The result is at least one heartbeat interval.
+        """
         raft = self._driver.raft
         admission = self._requests.admission
         heartbeat_ms = raft.config.heartbeat_ms
@@ -230,7 +262,7 @@ class Duties:
         self._driver.wake()
 
     def close(self) -> None:
-        """Sleep on."""
+        """Cancel the wakeup timer."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

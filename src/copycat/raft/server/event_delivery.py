@@ -1,15 +1,14 @@
-"""Events on their way to clients, and the keep-alives that acknowledge them.
+"""Delivers session events to clients, and batches the keep-alives that acknowledge them.
 
-Each server sends the events of the sessions connected to it, from its own state.
+Every server has the event queue of every session in its replicated state. The server with a session's newest connection
+delivers its events. That server learns of its role from the leader's response to a registration or a keep-alive, which
+passes through it. It sends the queued events after the last index that it has sent. A client that has missed events
+reports the index from which it needs them. Only this module tracks which events a connection was sent, and only
+acknowledgements in the log remove events from the queue.
 
-Every server has every session's queue. The server with a session's newest connection delivers: it learns this from the
-leader's answer to a registration or a keep-alive, which passes through it. It sends what is queued after the last index
-that it sent. A client that misses something says from where. Only this module knows what a connection was sent, and
-only acknowledgements in the log remove events from the queue.
-
-The buffers between a server and a client hold megabytes, and what comes after them is late. So a client that reads
-slowly would not learn in time that its session lives. Therefore a client that may miss events is sent only a limited
-amount before it acknowledges some.
+The buffers between a server and a client hold megabytes, and delay everything behind them. A slow client would thus not
+learn in time that its session is still alive. A client that is allowed to miss events is therefore sent only a limited
+amount before it must acknowledge some.
 
 Source: protocol §5.2, §6; docs/decisions/0007-the-block-is-the-unit.md.
 """
@@ -32,25 +31,27 @@ from copycat.raft.server.connections import UNKNOWN, ClientConnection
 from copycat.raft.server.reads import HasState
 
 FRAME_BYTES_MAX = 64 << 10
-"""A frame holds about this much of events, so that a reply need not wait long behind them."""
+"""The approximate maximum size of the events in one frame, so that a response is not delayed behind them."""
 
 STRETCH_COUNT = 8192
 STRETCH_BYTES = 1 << 20
-"""After so many events, or so much of them, clients acknowledge at once. No more than two such stretches are on
-their way."""
+"""The size of a flow-control window for events, which also ends after `WINDOW_EVENTS` events.
+
+Clients acknowledge immediately after each full window. At most two windows are in flight.
+"""
 
 
 class Cursor(Struct):
-    """The place up to which `client` was sent events: the batches up to index `sent`, and `count` events of the next
-    one.
+    """The position up to which a session's events have been sent to `client`, and the flow-control window.
 
     Attributes:
-        awaited: where the stretch before this one ended, which is to be acknowledged before another begins; and this
-            one began.
-        begun: where the stretch before this one ended, which is to be acknowledged before another begins; and this one
-            began.
-        stretch_count: what was sent of this one.
-        stretch_bytes: what was sent of this one.
+        sent_index: The log index of the last event batch that was sent completely.
+        partial_count: The number of events of the next batch that were sent.
+        required_ack_index: The index that the client must acknowledge before more events are sent. It is where the
+            previous window started.
+        window_start_index: The index at which the current window started.
+        window_events: The number of events sent in the current window.
+        window_bytes: The number of bytes sent in the current window.
     """
 
     client: ClientConnection
@@ -62,7 +63,10 @@ class Cursor(Struct):
     stretch_bytes: int = 0
 
     def go_back(self, index: int, count: int) -> None:
-        """The client has only this: it cannot acknowledge what comes later."""
+        """Move the cursor back to the position that the client has actually received.
+
+        The window moves back too, because the client cannot acknowledge events that it does not have.
+        """
         if (index, count) < (self.sent, self.count):
             self.sent = index
             self.count = count
@@ -70,7 +74,7 @@ class Cursor(Struct):
             self.stretch_count = self.stretch_bytes = 0
 
     def has_sent(self, batches: list[EventBatch]) -> None:
-        """Whole batches; of the first, some events may have gone before."""
+        """Advance the cursor past `batches`, which are now sent completely, and start a new window if needed."""
         self.sent = batches[-1].index
         self.count = 0
         for batch in batches:
@@ -82,22 +86,24 @@ class Cursor(Struct):
 
 
 class EventDelivery:
-    """One server's part in delivering events."""
+    """Sends the events of the sessions that are connected to this server, from the local replicated state."""
 
     def __init__(self, state: HasState) -> None:
         self._state = state
-        self._cursors: dict[int, Cursor] = {}  # by session
+        self._cursors: dict[int, Cursor] = {}  # keyed by session id
 
     def settle(self, session_id: int, client: ClientConnection) -> None:
-        """The leader says that the session lives on this connection to this server: send its events there."""
+        """Bind a session to `client`, after the leader has confirmed that this is the session's connection."""
         executor = self._state.executor
         if session_id <= executor.applied_index and executor.sessions.get(session_id) is None:
-            return  # it ended here before the leader's answer arrived; a session not applied yet has a higher id
+            # The session ended before the leader's response arrived. A session that is not applied yet would have a
+            # higher id.
+            return
         self.bind(session_id, client)
         client.settled.add(session_id)
 
     def bind(self, session_id: int, client: ClientConnection) -> None:
-        """The session lives on this connection now. A connection new to it is sent everything unacknowledged."""
+        """Deliver the session's events to `client` from now on. A new connection gets all unacknowledged events."""
         cursor = self._cursors.get(session_id)
         if cursor is None or cursor.client is not client:
             if cursor is not None:
@@ -108,7 +114,11 @@ class EventDelivery:
             self._send(session_id)
 
     def published(self, session_ids: list[int]) -> list[ClientConnection]:
-        """Events were published to these sessions. Returns the connections of those that are this server's to send."""
+        """Send the new events of the given sessions that are connected to this server.
+
+        Returns:
+            The connections on which those sessions are bound.
+        """
         clients = []
         for session_id in session_ids:
             if (cursor := self._cursors.get(session_id)) is not None:
@@ -117,9 +127,10 @@ class EventDelivery:
         return clients
 
     def send_after(self, session_id: int, client: ClientConnection, index: int, count: int = 0) -> None:
-        """The client has every event up to `index`, and `count` of the next batch, and misses what follows.
+        """Resend the events that a client is missing: those after `index` and `count` events of the next batch.
 
-        On a narrow link that may still be on its way. Should it not be, the client says so again.
+        The request is ignored while frames for the session are still queued, because on a slow link the events may be
+        in flight. If they are not, the client repeats its request.
         """
         cursor = self._cursors.get(session_id)
         if cursor is not None and cursor.client is client and not client.has_waiting(session_id):
@@ -127,10 +138,10 @@ class EventDelivery:
             self._send(session_id)
 
     def has_read(self, client: ClientConnection) -> None:
-        """The connection is writable again: a client that reads slowly gets its events when it has read.
+        """Resume sending events on a connection that has become writable again.
 
-        Its sessions are served one after the other, a frame each, and one that was not reached is first the next time:
-        much for one of them does not delay the others. Answers that wait leave in between.
+        The connection's sessions are served round-robin, one frame each, so that a session with many events does not
+        delay the others. A session that was not reached goes first next time. Queued responses are sent in between.
         """
         waiting = list(client.delivered)
         while waiting and client.connection.writable:
@@ -139,18 +150,18 @@ class EventDelivery:
             for session_id in waiting:
                 client.delivered[session_id] = client.delivered.pop(session_id)
             client.queue.send_waiting()
-            waiting += behind  # if there is room now, more of theirs has left
+            waiting += behind  # their queues may have drained by now
         client.queue.send_waiting()
 
     def ended(self, session_id: int) -> None:
-        """The session is over, or lives elsewhere."""
+        """Stop delivering the events of a session that has ended or has moved to another connection."""
         cursor = self._cursors.pop(session_id, None)
         if cursor is not None:
             del cursor.client.delivered[session_id]
             cursor.client.settled.discard(session_id)
 
     def state_replaced(self) -> None:
-        """A leader's snapshot has brought what was published meanwhile, and ended some sessions."""
+        """Send the new events and unbind the ended sessions, after a leader's snapshot has replaced the state."""
         for session_id in list(self._cursors):
             if self._state.executor.sessions.get(session_id) is None:
                 self.ended(session_id)
@@ -158,7 +169,7 @@ class EventDelivery:
                 self._send(session_id)
 
     def disconnected(self, client: ClientConnection) -> None:
-        """The connection is gone, and the cursors with it."""
+        """Unbind all sessions of a connection that has closed."""
         for session_id in list(client.delivered):
             self.ended(session_id)
 
@@ -167,7 +178,11 @@ class EventDelivery:
             pass
 
     def _send_next(self, session_id: int) -> bool:
-        """Send the next frame of the session's events. False: there is none, or the client does not read."""
+        """Send the next frame of the session's events.
+
+        Returns:
+            Whether a frame was sent. It is false if no events are pending, or if the client cannot take more.
+        """
         session = self._state.executor.sessions.get(session_id)
         cursor = self._cursors[session_id]
         connection = cursor.client.connection
@@ -186,13 +201,16 @@ class EventDelivery:
             cursor.client.send(encode_events(session_id, batches[0].previous, batches))
             cursor.has_sent(batches)
         if cursor.sent < events.index:
-            connection.flush()  # so that `writable` knows
+            connection.flush()  # keeps `writable` accurate
         return True
 
 
 def _next_part(session_id: int, cursor: Cursor, batch: EventBatch) -> bytes:
-    """The frame with what follows of a large batch: about as much as others hold, one event at least."""
-    first = end = min(cursor.count, len(batch.events) - 1)  # for a client may say that it has more than there is
+    """Encode the next part of an event batch that is too large for one frame, and advance `cursor`.
+
+    A part has about `FRAME_BYTES_MAX` bytes, and at least one event.
+    """
+    first = end = min(cursor.count, len(batch.events) - 1)  # a client may claim more events than exist
     size = 0
     while end < len(batch.events) and (end == first or size + len(batch.events[end]) <= FRAME_BYTES_MAX):
         size += len(batch.events[end])
@@ -205,33 +223,36 @@ def _next_part(session_id: int, cursor: Cursor, batch: EventBatch) -> bytes:
 
 
 GATHERING_SECONDS = 0.1
-TIMEOUT_MS_MIN = 1000  # a keep-alive of a session with a shorter timeout does not wait
+TIMEOUT_MS_MIN = 1000  # keep-alives of sessions with a shorter timeout are not delayed
 TOGETHER_MAX = 1000
-"""So many sessions of one connection are kept alive by one frame."""
 
 
 class KeepAlives:
-    """The keep-alives that wait on one server for others, so that those of many sessions share one turn and one flush.
+    """Delays keep-alives briefly, so that the keep-alives of many sessions share one log entry and one flush.
 
-    Each one alone would cost every server a turn, and every disk a flush, to say that nothing has changed. So the
-    server that a client is connected to gathers them for a heartbeat at most. Then `pass_on` gets them, one frame for a
-    connection.
+    On its own, each keep-alive would wake every server and flush every disk, only to record that nothing has changed.
+    The server that a client is connected to therefore buffers keep-alives for at most one heartbeat interval. It then
+    passes them to `dispatch`, as one frame per connection.
 
-    Three kinds do not wait: the first after a LEADER notice, which binds the session to its connection there; one that
-    acknowledges events; and one of a short session. Frames of a client keep their order: any other frame takes the
-    waiting keep-alive along.
+    Three kinds of keep-alive are never delayed: the first after a LEADER notice, which binds the session to its
+    connection at the leader; one that acknowledges events; and one for a session with a short timeout. The frames of a
+    client stay in order, because any other frame first flushes the client's buffered keep-alives.
     """
 
     def __init__(self, state: HasState, pass_on: Callable[[list[tuple[ClientConnection, bytes]]], None]) -> None:
         self._state = state
         self._pass_on = pass_on
-        self.waiting: dict[ClientConnection, dict[int, bytes]] = {}  # what a keep-alive says, by session
+        self.waiting: dict[ClientConnection, dict[int, bytes]] = {}  # encoded keep-alives, by session
         self._alarm: asyncio.TimerHandle | None = None
 
     def take(self, client: ClientConnection, frame: bytes) -> bytes | None:
-        """Keep those parts of a keep-alive that may wait. Returns the others, to be handled now; None: all of it waits.
+        """Buffer the session records of a KEEP_ALIVE frame that can be delayed.
 
-        Raises ProtocolError.
+        Returns:
+            A frame with the remaining records, which must be handled now, or None if all records were buffered.
+
+        Raises:
+            ProtocolError: When the frame is malformed.
         """
         said = keep_alives_of(frame)
         urgent: list[bytes] = []
@@ -239,7 +260,7 @@ class KeepAlives:
             session_id, _, _, event_ack, _ = KEPT_ALIVE.unpack_from(said, at)
             one = said[at : at + KEPT_ALIVE.size]
             if self._is_without_news(client, session_id, event_ack):
-                # A newer one has everything that the one before had.
+                # A newer keep-alive supersedes the buffered one.
                 self.waiting.setdefault(client, {})[session_id] = one
             else:
                 urgent.append(one)
@@ -248,13 +269,13 @@ class KeepAlives:
         return _frame(urgent) if urgent else None
 
     def release(self, client: ClientConnection) -> None:
-        """Pass on what waits for this client, ahead of another frame of its."""
+        """Dispatch the buffered keep-alives of `client` now, so that they precede its next frame."""
         kept = self.waiting.pop(client, None)
         if kept is not None:
             self._pass_on([(client, frame) for frame in _together(kept)])
 
     def forget(self, client: ClientConnection) -> None:
-        """Drop what waits for a connection that is gone: its sessions may live on others by now."""
+        """Drop the buffered keep-alives of a closed connection, whose sessions may have moved to other connections."""
         self.waiting.pop(client, None)
 
     def _is_without_news(self, client: ClientConnection, session_id: int, event_ack: int) -> bool:
@@ -272,7 +293,7 @@ class KeepAlives:
 
 
 def _together(kept: dict[int, bytes]) -> Iterator[bytes]:
-    """Put the keep-alives of one connection into as few frames as possible."""
+    """Pack the keep-alive records of one connection into as few KEEP_ALIVE frames as possible."""
     said = list(kept.values())
     for at in range(0, len(said), TOGETHER_MAX):
         yield _frame(said[at : at + TOGETHER_MAX])

@@ -1,16 +1,17 @@
-"""The identity of this member, of the others, and of the cluster that they form. Sans-IO.
+"""The identities of this member, its peers and their cluster, and the protocol that forms a cluster. Sans-IO.
 
-A new directory draws a random incarnation. A member without a cluster neither votes nor campaigns, because a first
-start and a wiped disk look alike. The cluster forms once all listed members are there, all as new as this one, and
-agree on the same list. Each of them computes the same id. A member that comes later adopts that cluster if the cluster
-knows its incarnation, and stops if the cluster knows another.
+A new data directory gets a random id, its *incarnation*. A member without a cluster neither votes nor campaigns,
+because a first start and a wiped disk look alike. The cluster forms once all listed members are present, all have new
+directories, and all agree on the member list. Each of them computes the same cluster id. A member that arrives later
+adopts the cluster if the cluster knows its incarnation, and halts if the cluster knows a different one.
 
-Before there is a cluster, a member may be started again with another directory, and the others may not notice that the
-first one is gone, because a machine without power closes no connection. So it is not enough to have heard every member
-once. Each member tells the others whom it hears, whenever that changes, and the id of the cluster that it would form.
-That id is made of all incarnations, so only a member that was there when the last of them came can name it. A member
-forms the cluster when every other one has named the same id. What a member said counts while its connection stands. A
-member that does not hear all others may rely on one that does, so it is enough if one member reaches every other.
+Before the cluster has formed, a member may be restarted with another directory. The others may not notice that the
+first process is gone, because a host that loses power closes no connections. One handshake with every member is
+therefore not enough. Each member announces which members it is connected to, whenever that changes, together with the
+id of the cluster that it would form. That id is a hash of all incarnations, so only a member that was alive when the
+last of them appeared can compute it. A member forms the cluster when every other member has announced the same id. An
+announcement counts only while its connection is open. A member that cannot reach all others may rely on a member that
+can, so it is enough for one member to reach every other.
 
 Source: protocol §2.
 """
@@ -36,15 +37,19 @@ from copycat.raft.protocol.members import (
 
 
 class MemberAddresses:
-    """The addresses to dial for a member: the announced, the configured or the recorded one, in that order.
+    """Chooses the address at which to dial each member: the announced, configured or recorded one, in that order.
 
-    `announced`: what members said of themselves since this process started. `recorded`: the cluster's own list in the
-    log, which holds what members had announced; for a cluster that forms, in their hellos. Configured are the arguments
-    of this start. They may have an address by which this member alone reaches another, and so count before the log,
-    unless the log says that the member has left that address. A member that announces another address than the log has
-    for it has moved. It may also have moved back: so where it does not answer, it is looked for at the others of these.
+    The configured addresses are the startup arguments. They may contain an address that works only from this member, so
+    they take precedence over the log, unless the log shows that the peer has left that address. A peer that announces a
+    different address than the log records has moved. It may have moved back since, so the other addresses are tried if
+    it does not respond.
 
     Source: protocol §2.4.
+
+    Attributes:
+        announced: The addresses that members have announced in their hellos since this process started.
+        recorded: The addresses in the log's configuration, which members announced earlier. For a newly formed cluster,
+            they come from the hellos.
     """
 
     def __init__(self, recorded: Iterable[Member] = ()) -> None:
@@ -54,11 +59,11 @@ class MemberAddresses:
         self._former: dict[str, list[str]] = {}
 
     def form(self, members: Sequence[Member], own: Member) -> None:
-        """The cluster has formed: each of its members is where it said."""
+        """Record each member's announced address as its initial address, when the cluster forms."""
         self.recorded = {member.id: self.announced.get(member.id, member) for member in members} | {own.id: own}
 
     def record(self, configuration: Configuration, configured: Sequence[Member]) -> None:
-        """Take over the cluster's own list as it is now, and the members that this start was configured with."""
+        """Update the addresses from the log's current `configuration` and from the `configured` startup arguments."""
         before, self.recorded = self.recorded, {member.id: member for member in configuration.all_members}
         self._configured = {member.id: member for member in configured}
         self._former = configuration.former
@@ -70,7 +75,7 @@ class MemberAddresses:
                 del self.announced[name]
 
     def announce(self, name: str, address: str | None) -> bool:
-        """A member says where it is. Returns whether that is new, and can be read as an address."""
+        """Record the address that member `name` has announced, and return whether it is both new and valid."""
         if address is None or (name in self.announced and self.announced[name].address == address):
             return False
         try:
@@ -80,16 +85,16 @@ class MemberAddresses:
         return True
 
     def to_dial(self, own: Member) -> list[Member]:
-        """The members, each where it is dialled, in order of their ids."""
+        """Return all members sorted by id, each with its preferred address."""
         return [own if name == own.id else self._to_dial(self.recorded[name]) for name in sorted(self.recorded)]
 
     def places_of(self, dialled: Member) -> list[Member]:
-        """Return where a member may be: first where it is dialled, then where else arguments or the log have it."""
+        """Return the addresses to try for a member: first that of `dialled`, then the configured and recorded ones."""
         known = [each[dialled.id] for each in (self._configured, self.recorded) if dialled.id in each]
         return list(dict.fromkeys([dialled, *known]))
 
     def has_moved(self, member: Member) -> bool:
-        """Whether the log has, or had, another address for this member."""
+        """Return whether the log records a different address for `member`, now or in the past."""
         return member != self.recorded.get(member.id) or bool(self._former.get(member.id))
 
     def _to_dial(self, recorded: Member) -> Member:
@@ -103,32 +108,43 @@ class MemberAddresses:
 
 
 class Identity(Struct, kw_only=True):
-    """The facts that this member knows of itself, of the others, and of their cluster.
+    """This member's identity, and its knowledge of the other members and of their cluster.
+
+    A *start* identifies one run of a member's process by a counter and a random mark. Members compare starts to detect
+    rolled-back data directories.
 
     Attributes:
-        cluster_id: empty until the cluster has formed.
-        incarnations: those of all members, from then on.
-        begins_with: the digest of the state that this member was restored with, b"" for none: all must begin with the
-            same.
-        heard: until the cluster has formed, the latest hello on each connection that is open.
-        configured: the members that this start was given.
-        members: each with the address to dial.
-        addresses: how that is known.
-        passive: the ids of members without a vote.
-        removed: the latest ids whose removal is committed.
-        starts: the latest of each member, this one included.
-        raft: the core, once the cluster has formed.
-        in_force: the levels that the log is at, by name.
-        types: the state machine types that this member can run, and their commands; `announced`: those of the others.
-        levels: how far this member can go, by name.
-        level_max: how far it wants to, 0 for as far as it can.
-        announced_levels: how far the others want to.
-        steady_since_ms: since when, by `Clock.boottime_ms`, this member could go to these whenever it was started, if
-            it is alone; otherwise when it was started.
-        earlier_starts: starts before those in `starts`, oldest first. Under this member's id, they are the history of
-            its directory since all other members last knew its current start. Under another id, they are the starts
+        member: This member.
+        members: All members, each with the address to dial.
+        configured: The members in the startup arguments.
+        incarnation: The random id of this member's data directory.
+        cluster_id: The cluster's id, which is empty until the cluster has formed.
+        incarnations: The incarnation of each member, once the cluster has formed.
+        learners: The ids of the non-voting members.
+        removed: The ids of the most recently removed members, for committed removals only.
+        is_joining: Whether this member is asking to join an existing cluster instead of forming one.
+        delay_reason: Why this member's latest membership request is still pending, as a human-readable message.
+        awaits_promotion: Whether this member has joined as a learner, and becomes a voter once it has caught up.
+        formation_hellos: The latest hello on each open connection, until the cluster has formed.
+        restored_digest: The digest of the backup state that this member was restored from, or b"" if there is none. All
+            members of a new cluster must have the same digest.
+        types: The state machine types that this member supports, and their commands.
+        announced_types: The types that each other member has announced.
+        levels: The highest feature levels that this member supports, by name.
+        level_max: The highest feature level that this member allows. 0 means no limit.
+        levels_stable_since_ms: For the only member of a cluster, the `Clock.boottime_ms` time since which every run has
+            supported the same levels. Otherwise, the time at which this process started.
+        announced_levels: The highest feature levels that each other member supports and allows.
+        supports_held_index: Whether each member can decode the leader's durable index in an append.
+        starts: The latest known start of each member, including this one.
+        earlier_starts: The starts before those in `starts`, oldest first. Under this member's id, they are the history
+            of its directory since all other members last knew its current start. Under another id, they are the starts
             that this member knew before, and that the other member has not yet compared with its history.
-        start_known_by: the members that know this member's current start, and no start that conflicts with its history.
+        start_known_by: The members that know this member's current start, and know no start that conflicts with its
+            history.
+        addresses: The sources of the addresses in `members`.
+        raft: The Raft core, once the cluster has formed.
+        active_levels: The feature levels that are active in the log, by name.
     """
 
     member: Member
@@ -139,9 +155,9 @@ class Identity(Struct, kw_only=True):
     incarnations: dict[str, bytes] = {}
     passive: frozenset[str] = frozenset()
     removed: tuple[str, ...] = ()
-    joins: bool = False  # it asks to join a cluster, and does not form one
-    delay: str = ""  # why what it last asked the cluster for is not done yet, for people
-    awaits_vote: bool = False  # it has joined, and gets a vote when it has caught up
+    joins: bool = False
+    delay: str = ""
+    awaits_vote: bool = False
     heard: Sequence[Hello] = ()
     begins_with: bytes = b""
     types: tuple[Recorded, ...] = ()
@@ -150,7 +166,7 @@ class Identity(Struct, kw_only=True):
     level_max: int = 0
     steady_since_ms: int = 0
     announced_levels: dict[str, dict[str, int]] = {}
-    reads_held: dict[str, bool] = {}  # whether a member reads how much its leader has on disk
+    reads_held: dict[str, bool] = {}
     starts: dict[str, MemberStart] = {}
     earlier_starts: dict[str, tuple[MemberStart, ...]] = {}
     start_known_by: set[str] = set()
@@ -164,7 +180,7 @@ class Identity(Struct, kw_only=True):
 
     @property
     def cluster_name(self) -> str:
-        """The first eight hex digits of the cluster id, for people."""
+        """The first eight hex digits of the cluster id, for use in messages."""
         return self.cluster_id.hex()[:8]
 
     @property
@@ -177,12 +193,15 @@ class Identity(Struct, kw_only=True):
 
     @property
     def may_be_overlooked(self) -> bool:
-        """Whether an older copy of another member may not dial this one, as members have changed or this one moved."""
+        """Whether a peer with a rolled-back data directory might not know this member's address.
+
+        That is possible once the configuration or this member's address has changed since the cluster formed.
+        """
         is_as_formed = self.cluster_id == cluster_id_of(self.incarnations) and not self.addresses.has_moved(self.member)
         return self.is_formed and not is_as_formed
 
     def configure(self, configuration: Configuration) -> None:
-        """Take over the cluster's own list of members."""
+        """Update the members, their addresses and their incarnations from the cluster's `configuration`."""
         self.addresses.record(configuration, self.configured)
         self.members = self.addresses.to_dial(self.member)
         self.passive = frozenset(member.id for member in configuration.passive_members)
@@ -193,19 +212,22 @@ class Identity(Struct, kw_only=True):
         self.earlier_starts = {name: starts for name, starts in self.earlier_starts.items() if name in self.starts}
 
     def note_removed(self, removed: Sequence[str]) -> None:
-        """The removal of these is committed: forget what they announced."""
+        """Record the committed removals, and forget the types and feature levels of the removed members."""
         self.removed = tuple(removed)
         for name in {*self.announced, *self.announced_levels} & set(removed):
             self.announced.pop(name, None)
             self.announced_levels.pop(name, None)
 
     def has_removed(self, hello: Hello) -> bool:
-        """Whether this hello is from a removed member that does not know of its removal; our hello tells it."""
+        """Return whether `hello` comes from a member that was removed from this cluster and does not know it yet."""
         return self.is_formed and hello.cluster_id == self.cluster_id and hello.member_id in self.removed
 
     def hello(self, to: str = "") -> Hello:
-        """Return what this member says of itself now. `to`: the id of the caller, if known, which learns whether it was
-        removed."""
+        """Build this member's hello, the handshake message that describes its identity and current state.
+
+        Args:
+            to: The id of the recipient, if known. A removed recipient learns of its removal from the hello.
+        """
         chosen = {} if self.is_formed else self._chosen()
         raft = self.raft
         return Hello(
@@ -236,10 +258,14 @@ class Identity(Struct, kw_only=True):
         )
 
     def hear(self, hello: Hello) -> bool:
-        """Take in another member's hello. Returns whether this member adopted a formed cluster by it.
+        """Validate another member's hello, and record the types and feature levels that it announces.
 
-        Raises HandshakeError when the two cannot belong together; ForeignDirectoryError when this member's own
-        directory cannot be used with that cluster.
+        Returns:
+            Whether this member has just adopted the sender's already formed cluster.
+
+        Raises:
+            HandshakeError: When the two members cannot belong to the same cluster.
+            ForeignDirectoryError: When this member's own data directory cannot be used with the sender's cluster.
         """
         agree_version(self.hello().versions, hello.versions)
         if hello.member_id == self.member.id and hello.incarnation != self.incarnation:
@@ -248,9 +274,10 @@ class Identity(Struct, kw_only=True):
                 "give each member an id of its own"
             )
         formed = self._take_in(hello)
-        if self.is_formed or hello.member_id in self.ids:  # one that is not known yet may lead
+        if self.is_formed or hello.member_id in self.ids:  # an unknown member may be the leader
             self.announced_levels[hello.member_id] = within(hello.levels, hello.level_max)
-        if hello.member_id in self.ids:  # a new member that is not known yet says it again when it is dialled
+        # A new member that is not in the local configuration yet repeats its hello when it is dialled.
+        if hello.member_id in self.ids:
             self.announced[hello.member_id] = hello.types
             self.reads_held[hello.member_id] = hello.reads_held
         return formed
@@ -279,12 +306,15 @@ class Identity(Struct, kw_only=True):
         return False
 
     def started_since(self, hello: Hello) -> list[str]:
-        """List the third members that have started again, as the sender knows and this one does not."""
+        """Return the ids of the other members for which `hello` reports a later start than this member knows.
+
+        The sender itself is excluded.
+        """
         known = self.starts.keys() - {hello.member_id, self.member.id}
         return [name for name, start in hello.lives.items() if name in known and start.supersedes(self.starts[name])]
 
     def note_starts(self, hello: Hello) -> bool:
-        """Take over the later starts that another member knows, and forget those that are no longer needed.
+        """Adopt the later member starts that `hello` reports, and forget the starts that are no longer needed.
 
         Returns:
             Whether anything has changed that must be saved.
@@ -295,19 +325,21 @@ class Identity(Struct, kw_only=True):
             for name, start in hello.lives.items()
             if name in self.incarnations and name != self.member.id and start.number > self._number_of(name)
         }
-        # A higher number does not prove descent, because a copy may have been started more often than its original.
+        # A higher counter does not prove that one start descends from the other, because a copy of a directory may have
+        # been started more often than the original.
         for name in sorted(later.keys() & self.starts.keys()):
             kept = self.earlier_starts.get(name, ())
             self.earlier_starts[name] = append_start(kept, self.starts[name], PEER_STARTS_MAX)
         self.starts.update(later)
         for name in later.keys() - {hello.member_id}:
-            self.addresses.announced.pop(name, None)  # of an earlier start: where it is now it will tell
+            # The address belongs to an earlier run. The member will announce its current address itself.
+            self.addresses.announced.pop(name, None)
         if hello.member_id != self.member.id:
             self._forget_compared_starts(hello)
         return bool(later) or self.earlier_starts != before
 
     def _forget_compared_starts(self, hello: Hello) -> None:
-        """Forget the earlier starts, of the sender and of this member, that can no longer reveal a rollback."""
+        """Forget the earlier starts of the sender and of this member that can no longer reveal a rollback."""
         own = self.member.id
         sender = hello.member_id
         history = hello.earlier_starts.get(sender, ())
@@ -323,15 +355,20 @@ class Identity(Struct, kw_only=True):
             self.earlier_starts.pop(own, None)
 
     def forgotten_start(self, hello: Hello) -> MemberStart | None:
-        """Return an earlier start of this member that the sender knows, and that this directory did not make."""
+        """Return a start of this member that the sender knows but this directory's history lacks, or None.
+
+        Such a start shows that this data directory was rolled back or copied.
+        """
         own = self.member.id
         known = [*hello.earlier_starts.get(own, ()), *([hello.lives[own]] if own in hello.lives else [])]
         history = self.earlier_starts.get(own, ())
         return next((start for start in known if start.conflicts_with(history)), None)
 
     def note_place(self, hello: Hello) -> bool:
-        """Take over the address that a member announces, if it is the member that is known. Returns whether it is
-        new."""
+        """Record the address in `hello`, and return whether it is new.
+
+        The address is ignored unless the sender has the known incarnation and the latest known start of its member id.
+        """
         name = hello.member_id
         is_known = self.incarnations.get(name) == hello.incarnation and self.starts.get(name) == hello.lives.get(name)
         if not self.is_formed or not is_known or not self.addresses.announce(name, hello.places.get(name)):
@@ -340,15 +377,15 @@ class Identity(Struct, kw_only=True):
         return True
 
     def moved(self, configuration: Configuration) -> Configuration:
-        """The configuration with the addresses that members have announced."""
+        """Return `configuration` updated with the addresses that the members have announced."""
         return configuration.moved({**self.addresses.announced, self.member.id: self.member})
 
     def count_past(self, hello: Hello) -> None:
-        """This member's data is older than its latest start: count this start as later than that."""
+        """Raise this member's start counter above the one that `hello` reports, after a rollback was detected."""
         name = self.member.id
         latest = max(self._number_of(name), hello.lives[name].number if name in hello.lives else 0)
         self.starts[name] = MemberStart(latest + 1, self.starts[name].mark)
-        self.earlier_starts.pop(name, None)  # or the same rollback would be found again after catching up
+        self.earlier_starts.pop(name, None)  # otherwise the same rollback would be detected again after catching up
 
     def _number_of(self, name: str) -> int:
         start = self.starts.get(name)
@@ -356,15 +393,16 @@ class Identity(Struct, kw_only=True):
 
     @property
     def starts_max(self) -> int:
-        """The highest number of starts of any member."""
+        """The highest number of times that any member has been started."""
         return max(map(self._number_of, self.ids))
 
     def common_types(self, recorded: Iterable[Recorded] = ()) -> list[Recorded] | None:
-        """Return what the log is to say every member has, see `to_record`; None while some member has not announced its
-        own.
+        """Return the state machine types that every member supports, in the form that the log records.
+
+        See `to_record`. The result is None until every member has announced its types.
 
         Args:
-            recorded: what it says now.
+            recorded: The types that the log currently records.
         """
         others = [member_id for member_id in self.ids if member_id != self.member.id]
         if any(member_id not in self.announced for member_id in others):
@@ -372,7 +410,10 @@ class Identity(Struct, kw_only=True):
         return to_record([self.types, *(self.announced[member_id] for member_id in others)], recorded)
 
     def common_levels(self) -> dict[str, int]:
-        """Return how far every member can and wants to go, by name; empty until every member has announced it."""
+        """Return the highest feature levels that all members support and allow, by name.
+
+        The result is empty until every member has announced its levels.
+        """
         others = [self.announced_levels.get(name) for name in self.ids if name != self.member.id]
         known = [within(self.levels, self.level_max), *(each for each in others if each is not None)]
         if len(known) <= len(others):
@@ -380,17 +421,21 @@ class Identity(Struct, kw_only=True):
         return {name: min(each.get(name, Level.FIRST) for each in known) for name in self.levels}
 
     def why_not_to_add(self, asked: ChangeRequest) -> str:
-        """Return why a member that wants to join cannot go on at the levels in force; "" when it can.
+        """Return why a joining member does not support the active feature levels, or "" if it does.
 
-        It does not say which types it has. So all those count that this member runs itself.
+        A join request does not list the member's state machine types, so the check covers all types that this member
+        runs.
         """
         in_force = {name: level for name, level in self.in_force.items() if name == OWN or name in self.levels}
         return why_unfit(asked.member, in_force, asked.levels or {})
 
     def form_if_all_agree(self) -> bool:
-        """Form the cluster when every listed member is heard and would form the same; a single one agrees with itself.
+        """Form the cluster if every listed member is connected and proposes the same cluster id.
 
-        Returns whether it has formed by that.
+        The only member of a cluster needs no agreement.
+
+        Returns:
+            Whether this call formed the cluster.
         """
         known = self._heard_and_own()
         if self.is_formed or self.joins or sorted(known) != sorted(self.ids):
@@ -405,7 +450,7 @@ class Identity(Struct, kw_only=True):
         return True
 
     def _heard_and_own(self) -> dict[str, bytes]:
-        """The directories of which this member knows, before there is a cluster."""
+        """Return the incarnations of this member and of the connected members, before the cluster has formed."""
         known = {**heard_directories(self.heard), self.member.id: self.incarnation}
         return {name: known[name] for name in sorted(known)}
 
@@ -444,11 +489,17 @@ class Identity(Struct, kw_only=True):
             raise HandshakeError(why)
 
     def check_not_outgrown(self, hello: Hello) -> None:
-        """Make sure that this directory is no copy from before the sender joined, which has led by its old list since.
+        """Check that this data directory is not a stale copy from before the sender of `hello` joined the cluster.
 
-        A member gets a vote only once its joining is committed. So the only voter knows every other voter, as a member
-        or as a removed one, and so does a leader of a term as late as theirs. The only member goes by a learner as
-        well: it keeps no history of its starts, so nothing else would reveal the copy. Raises ForeignDirectoryError.
+        A member that runs on such a copy may have acted as leader under its old configuration.
+
+        A member becomes a voter only after its addition is committed. A sole voter therefore knows every other voter,
+        as a current or a removed member, and so does a leader whose term is at least as high as the sender's. The only
+        member of a cluster also accepts a learner as evidence. It keeps no history of its starts, so nothing else would
+        reveal the copy.
+
+        Raises:
+            ForeignDirectoryError: When the directory is such a copy.
         """
         raft, (last_term, _) = self.raft, hello.log_end
         if raft is None or hello.cluster_id != self.cluster_id or hello.member_id in self.ids:
@@ -456,7 +507,8 @@ class Identity(Struct, kw_only=True):
         if not last_term and len(self.ids) > 1:
             return
         if raft.role.name == "passive" and not raft.put_back:
-            return  # its log is damaged, and ends early for that reason; it does not lead before that is refilled
+            # The log is short because it is corrupt, and this member cannot become leader before it has caught up.
+            return
         if raft.voters != (self.member.id,) and not (raft.is_leader and last_term <= raft.term):
             return
         if decode_configuration(raft.membership.body).never_had(hello.member_id):
@@ -494,16 +546,16 @@ class Identity(Struct, kw_only=True):
 
 
 def _state_name(begins_with: bytes) -> str:
-    """Name the state, for people."""
+    """Describe the restored state with the given digest for an error message, or return "nothing" for b""."""
     return f"the restored state {begins_with.hex()[:8]}" if begins_with else "nothing"
 
 
 Directories = dict[str, bytes]
-"""The incarnation of each member, by id."""
+"""A mapping from member id to incarnation, the random id of that member's data directory."""
 
 
 def cluster_id_of(directories: Directories) -> bytes:
-    """BLAKE2b-128 over the sorted (id, incarnation) pairs."""
+    """Compute the cluster id: the BLAKE2b-128 hash of the sorted (member id, incarnation) pairs."""
     digest = blake2b(digest_size=16)
     for member_id in sorted(directories):
         name = member_id.encode()
@@ -512,8 +564,10 @@ def cluster_id_of(directories: Directories) -> bytes:
 
 
 def heard_directories(heard: Iterable[Hello]) -> Directories:
-    """The incarnations that members say they have. A member that is heard with two is left out, because either may be
-    gone."""
+    """Return the incarnation that each member announces in `hellos`.
+
+    A member that appears with two incarnations is omitted, because either process may be dead.
+    """
     said: dict[str, set[bytes]] = {}
     for hello in heard:
         said.setdefault(hello.member_id, set()).add(hello.incarnation)
@@ -521,9 +575,15 @@ def heard_directories(heard: Iterable[Hello]) -> Directories:
 
 
 def chosen_directories(ids: Sequence[str], own: Directories, heard: Iterable[Hello]) -> Directories:
-    """The incarnations of which a member would form a cluster; {} while that is not clear. `own` is what it hears, and
-    its own. If it hears every member, it takes these. Otherwise it takes what all those agree on that hear every
-    member, unless it contradicts what this one hears.
+    """Return the incarnations with which this member would form the cluster, or {} if they are not clear yet.
+
+    If `known` covers every member, it is the result. Otherwise the result comes from the peers that are connected to
+    every member, provided that they agree with each other and with `known`.
+
+    Args:
+        ids: The ids of all listed members.
+        known: The incarnations of this member and of the members connected to it.
+        hellos: The latest hellos of the connected members.
     """
     if len(own) == len(ids):
         return own
@@ -534,5 +594,5 @@ def chosen_directories(ids: Sequence[str], own: Directories, heard: Iterable[Hel
 
 
 def all_agree(ids: Iterable[str], cluster_id: bytes, heard: Iterable[Hello]) -> bool:
-    """Whether each of these members has said that it would form this very cluster."""
+    """Return whether every member in `ids` has announced that it would form the cluster `cluster_id`."""
     return set(ids) <= {hello.member_id for hello in heard if hello.would_form == cluster_id}

@@ -1,14 +1,15 @@
-"""The entrance of a member: who is calling, who may come in, and where each frame goes.
+"""Accepts connections, authorizes callers, and routes incoming frames.
 
-A caller introduces itself in its hello: as a member, which sends consensus messages, or as a client, which sends
-requests. Bytes that cannot be read end their own connection and nothing else. The judge decides who may come in, also
-at the ports at which a member answers other programs than Copycats.
+A caller identifies itself in its hello, the first message of the handshake. It is either a member, which sends Raft
+messages, or a client, which sends requests. A malformed frame closes its own connection and affects nothing else.
+`Authorizer` decides which callers may connect, also on the member's ports for other protocols.
 
-A member is one process with one directory, whose state never goes back. But an operator may restore a directory from a
-copy, or start a copy elsewhere. So members count their starts. Others recognise a copy if they know of a later start
-than it does, or if it lacks something that it acknowledged to them since its last start. The member learns this before
-its vote can leave, because votes only travel on links where the other side has said hello. It then takes a number above
-all known starts, and has no vote until a leader has refilled it.
+Raft assumes that a member is one process with one directory, whose contents never go back in time. But an operator may
+restore a directory from a copy, or start a copy on another host. Members therefore count their starts. A peer detects a
+rolled-back directory if it knows of a later start than the directory does, or if the directory lacks something that the
+member has acknowledged since its last start. The member learns this before it can send a vote, because votes travel
+only over connections on which the peer has sent its hello. The member then advances its start counter past all known
+starts, and does not vote until a leader has caught it up.
 
 Source: protocol §2.5, §2.8; reliability §4 "Network".
 """
@@ -63,33 +64,42 @@ if TYPE_CHECKING:
 
 RULES_ANSWER_SECONDS = 0.5
 RULES_APPLY_SECONDS = 0.2
-"""How long a status or a scrape waits for the leader, and then for the rules. Health checks give up after 1 s."""
+"""How long a status or metrics request waits for access rule changes to be applied.
+
+Before that, the request waits up to `RULES_RESPONSE_TIMEOUT_SECONDS` for the leader. The sum stays below 1 s, when
+health checks time out.
+"""
 
 
 class Judge:
-    """The judge of one server, on its event loop."""
+    """Decides which callers may connect to this server, and what they may do. It runs on the server's event loop."""
 
     def __init__(self, server: "RaftServer") -> None:
         self._server = server
 
     @property
     def has_cases(self) -> bool:
-        """Whether there is any caller to refuse. May be asked on any thread."""
+        """Whether any caller could be refused, because access control is in use or a member was removed.
+
+        This may be read from any thread.
+        """
         return bool(self._server.identity.removed) or self._is_administered
 
     @property
     def is_strict(self) -> bool:
-        """Whether permissions are on."""
+        """Whether permissions are enforced, that is, whether the access mode is ON."""
         driver = self._server.driver
         return driver is not None and driver.executor.access.mode == Mode.ON
 
     def check_welcome(self, principal: Principal | None, role: str = "client") -> None:
-        """Make sure that a certificate is not revoked, and not that of a member that was removed. Raises
-        AuthenticationError.
+        """Check that the caller's certificate is not revoked, and does not belong to a removed member.
 
         Args:
-            role: "member" for who calls as one, and learns of its removal from our hello; as a client it would have all
-                rights.
+            role: The role in the caller's hello. A removed member may connect as a "member", so that the handshake
+                informs it of its removal. It may not connect as a "client", because it would have all permissions.
+
+        Raises:
+            AuthenticationError: When the caller is not allowed to connect.
         """
         driver = self._server.driver
         caller = caller_of(principal)
@@ -102,25 +112,31 @@ class Judge:
 
     @property
     def is_current(self) -> bool:
-        """Whether this member has everything that is committed, but for a moment. May be asked on any thread."""
+        """Whether this member has applied all committed entries, apart from a brief replication delay.
+
+        This may be read from any thread.
+        """
         driver = self._server.driver
         return driver is not None and driver.requests.rules.look()
 
     @property
     def why_undecided(self) -> str:
-        """The reason for a caller who is neither admitted nor refused."""
+        """The error message for a caller that cannot be authorized, because the local access rules may be stale."""
         own = self._server.member.id
         return f"unavailable: {own} does not know the current access rules yet: ask another member"
 
     async def confirm_rules(self, wait_seconds: float, answer_seconds: float) -> bool:
-        """See `RulesCheck.confirm`."""
+        """Wait until this member has applied all committed access rule changes, and return whether it has.
+
+        See `AccessRulesTracker.confirm` for the arguments and errors.
+        """
         driver = self._server.driver
         if driver is None:
             raise NoLeaderError(self.why_undecided)
         return await driver.requests.rules.confirm(wait_seconds, answer_seconds)
 
     async def refresh_rules(self) -> None:
-        """Bring `knows_rules` up to date, as far as that is possible promptly."""
+        """Try briefly to update `knows_rules`, by querying the leader or, without one, by searching the log."""
         driver = self._server.driver
         if driver is None or not self.should_refresh_rules:
             return
@@ -132,7 +148,7 @@ class Judge:
 
     @property
     def should_refresh_rules(self) -> bool:
-        """Whether this member may lack a change of the rules, and has a leader to ask or a log to search."""
+        """Whether this member's access rules may be stale, and it has a leader to query or a log to search."""
         driver = self._server.driver
         if driver is None or self.is_current:
             return False
@@ -140,16 +156,16 @@ class Judge:
 
     @property
     def has_leader(self) -> bool:
-        """Whether this member leads, or can reach its leader. May be asked on any thread."""
+        """Whether this member is the leader or is connected to the leader. This may be read from any thread."""
         driver = self._server.driver
         return driver is not None and driver.requests.known_leader is not None
 
     @property
     def knows_rules(self) -> bool:
-        """Whether this member may decide who sees its status and metrics.
+        """Whether this member's access rules are recent enough to decide who may see its status and metrics.
 
-        These are needed most during an outage, so a member that has lost its leader keeps the rules that it knew last,
-        also across a restart.
+        Status and metrics matter most during an outage. A member without a leader therefore keeps using its last known
+        rules, even across a restart.
         """
         driver = self._server.driver
         if driver is None:
@@ -158,7 +174,7 @@ class Judge:
         return rules.are_known or (not self.has_leader and rules.are_stored)
 
     def is_unsecured(self, principal: Principal | None) -> bool:
-        """Whether neither this member nor the caller has a certificate, and this member knows of no rules."""
+        """Return whether neither side has a certificate, and this member knows of no access rules."""
         return principal is None and self._server.certificate is None and not self._is_administered
 
     @property
@@ -167,11 +183,13 @@ class Judge:
         return driver is not None and driver.executor.access.is_used
 
     def acts_for(self, principal: Principal | None) -> bool:
-        """Whether this member does itself what a client of etcd asks for. Otherwise that is done as the caller, and
-        judged with the other commands: where it gets its place in the log.
+        """Return whether an etcd client's calls run with this member's permissions instead of the caller's.
 
-        Who used that port before there were rights does so until an administrator speaks of it. May be asked on any
-        thread.
+        Calls that run as the caller are authorized like any other command, at their position in the log. For
+        compatibility, users of the etcd port from before access control keep their access until an administrator
+        configures permissions for it.
+
+        This may be called from any thread.
         """
         driver = self._server.driver
         if driver is None or not driver.executor.access.is_used:
@@ -184,15 +202,18 @@ class Judge:
 
 
 def caller_of(principal: Principal | None) -> Caller:
-    """Return who has this certificate, as the log knows them."""
+    """Return the `Caller` that represents a certificate's owner in the log, or `UNKNOWN_CALLER` for None."""
     if principal is None:
         return UNKNOWN_CALLER
     return Caller(f"{principal.role.value}/{principal.name}", plain_serial(principal.serial))
 
 
 async def listen_to_refuse(transport: Transport, address: Address, why: str) -> Server:
-    """Listen in the place of a member that has halted, until the server is closed: its callers learn why, and not only
-    that no process is there. Raises as `Transport.listen`."""
+    """Listen on the address of a halted member, and reject every handshake with the message `why`.
+
+    Callers thus learn why the member has halted, instead of only seeing a refused connection. This raises the same
+    errors as `Transport.listen`.
+    """
 
     def refuse(_greeting: bytes, _connection: Connection) -> bytes:
         raise HandshakeError(why)
@@ -204,11 +225,11 @@ _log = logging.getLogger(__name__)
 
 
 STATUS_BYTES_MAX = 1 << 20
-"""Left in a frame for the status itself, where queries are answered with it."""
+"""The number of bytes reserved for the status itself in a response that also carries stale read results."""
 
 
 class IncomingFrames:
-    """The handlers of every connection of one server: those it accepted, and the greetings of those it dialled."""
+    """Handles the handshakes and the incoming frames of all connections of a server, accepted or dialled."""
 
     def __init__(
         self,
@@ -220,24 +241,31 @@ class IncomingFrames:
         self._server = server
         self.judge = Judge(server)
         self._max_body = max_body
-        # Drawn at random, so that an answer meant for an earlier start of this server reaches no client.
+        # Routes start at a random number, so that a response for an earlier run of this server reaches no client.
         self._route = random.getrandbits(62)
         self._members = MemberConnections()
         self._strays = Strays(now_ms)
         self._now_ms = now_ms
         self._clients: dict[Connection, ClientConnection] = {}
-        self._unaware: set[Connection] = set()  # of clients whose hello was answered before there was a cluster
-        self._awaiting_rules: set[Connection] = set()  # of clients whose status waits for `Judge.refresh_rules`
+        # Client connections whose handshake finished before the cluster formed.
+        self._unaware: set[Connection] = set()
+        # Client connections whose status request waits for `Authorizer.refresh_rules`.
+        self._awaiting_rules: set[Connection] = set()
 
-    # -- greetings ---------------------------------------------------------------------------------------------------
+    # -- handshakes --------------------------------------------------------------------------------------------------
 
     def accept(self, greeting: bytes, connection: Connection) -> bytes:
-        """Answer a caller's hello with ours. Raises HandshakeError with the reason for the caller to read."""
+        """Validate the hello of an incoming connection, and return this member's encoded hello.
+
+        Raises:
+            HandshakeError: When the caller is rejected. The message is sent to the caller.
+        """
         return self._accept(greeting, connection, caller_of(principal_of(connection)))
 
     def accept_own(self, greeting: bytes, connection: Connection) -> bytes:
-        """Accept as `accept` does, callers at an extra listener of this member: a program that embeds a member, or
-        shares its directory, acts as that member, unless it says for whom it calls.
+        """Like `accept`, but for the extra listeners of a program that embeds this member or shares its directory.
+
+        Such a caller has this member's permissions, unless its connection names another principal.
         """
         principal = principal_of(connection)
         own = Caller(MEMBER_PREFIX + self._server.identity.member.id)
@@ -251,7 +279,7 @@ class IncomingFrames:
         check_certificate(hello, connection, self._server.identity)
         self.judge.check_welcome(principal_of(connection), hello.role)
         if hello.role == "member" and self._server.identity.has_removed(hello):
-            pass  # our hello tells it of its removal; its frames are ignored
+            pass  # the reply informs the caller of its removal, and its frames are ignored
         elif hello.role == "member":
             self.greet(hello)
             self.hear_from(hello, connection)
@@ -265,16 +293,16 @@ class IncomingFrames:
         return self._own_hello(to=hello.member_id)
 
     def _own_hello(self, to: str = "") -> bytes:
-        """Return what this member says of itself, and what time it is here."""
+        """Encode this member's hello, including the current wall-clock time."""
         return encode_hello(replace(self._server.identity.hello(to=to), wall_ms=self._server.health.now_ms()))
 
     @property
     def callers(self) -> list[Caller]:
-        """List who is connected, members and clients."""
+        """The identities of all connected clients and members."""
         return [caller_of(principal_of(each)) for each in (*self._clients, *self._members.standing)]
 
     def hang_up_on_revoked(self) -> None:
-        """Close connections whose certificate was revoked. They are refused when they dial again."""
+        """Close the connections of callers whose certificates were revoked. A reconnect is refused in the handshake."""
         driver = self._server.driver
         if driver is not None and driver.executor.access.revoked:
             for connection in [*self._clients, *self._members.standing]:
@@ -282,7 +310,14 @@ class IncomingFrames:
                     connection.close()
 
     def greet(self, hello: Hello) -> None:
-        """Take in another member's hello, over whichever connection it came. Raises HandshakeError."""
+        """Validate another member's hello, and update the local view of the cluster from it.
+
+        The hello may have arrived on an inbound or an outbound connection. It can complete the formation of the
+        cluster, or reveal that this member's directory was rolled back.
+
+        Raises:
+            HandshakeError: When the sender is rejected.
+        """
         server = self._server
         identity = self._server.identity
         try:
@@ -298,7 +333,8 @@ class IncomingFrames:
         self._members.check_only_one(hello, identity.starts.get(hello.member_id), self._now_ms())
         if identity.may_be_overlooked:
             server.links.peers.redial(identity.started_since(hello))
-        if hello.member_id in identity.ids and identity.note_starts(hello):  # a stray's claims must not spread
+        # Accept start counters only from members, so that the claims of a stray process do not spread.
+        if hello.member_id in identity.ids and identity.note_starts(hello):
             server.links.own_membership.save_starts()
             self._members.hang_up_on_earlier(identity.starts)
         if identity.note_place(hello):
@@ -310,9 +346,10 @@ class IncomingFrames:
         server.health.clocks.heard(hello.member_id, hello.wall_ms)
 
     def hear_from(self, hello: Hello, connection: Connection) -> None:
-        """From now on take frames on this connection as those of the member that said this hello.
+        """Attribute all further frames on `connection` to the member that sent `hello`.
 
-        The sender may not know a member that is connected here. Then send IDENTITY, which makes that member dial it.
+        If the sender lacks the address of another connected member, this member broadcasts an IDENTITY frame, which
+        prompts that other member to dial the sender.
         """
         connection.on_close.append(self._member_left)
         if any(overlooks(hello, each) for each in self._members.standing.values()):
@@ -326,7 +363,7 @@ class IncomingFrames:
             self._server.formed()
 
     def _note_heard(self) -> None:
-        """Tell the other members, while there is no cluster, whenever this one hears others than before."""
+        """Before the cluster has formed, broadcast a new hello whenever the set of connected members changes."""
         identity = self._server.identity
         if identity.is_formed:
             return
@@ -336,13 +373,13 @@ class IncomingFrames:
             self.tell_members()
 
     def tell_members(self) -> None:
-        """Say hello again to all members, on the connections that they have opened and on those that we have."""
+        """Send this member's current hello, as an IDENTITY frame, on all inbound and outbound member connections."""
         frame = bytes([_IDENTITY]) + self._own_hello()
         for connection in self._members.standing:
             connection.send(frame)
 
     def hang_up_on_removed(self) -> None:
-        """Close the connections of removed members: they reconnect, and learn of their removal."""
+        """Close the connections of removed members, which then reconnect and learn of their removal."""
         identity = self._server.identity
         self._members.hang_up_on(identity.removed)
         for connection in [*self._clients]:
@@ -350,7 +387,7 @@ class IncomingFrames:
                 connection.close()
 
     def _member_called(self, member: str) -> None:
-        """The member reconnected, so earlier replies of its may be lost."""
+        """Make clients resend their requests if the leader has reconnected, because responses may have been lost."""
         driver = self._server.driver
         if driver is not None and driver.raft.leader == member:
             driver.requests.announce(again=True)
@@ -376,9 +413,10 @@ class IncomingFrames:
             self._server.driver.requests.disconnected(client)
 
     def admit_early_callers(self, requests: ClientRequests) -> None:
-        """The driver has started: clients that came before are clients now.
+        """Register the clients that connected before the driver started.
 
-        Those that came before the cluster formed must dial again, and learn its id: they may belong to another one.
+        Clients that connected before the cluster formed are disconnected instead. They must reconnect to check the
+        cluster id, because they may belong to another cluster.
         """
         for connection in [*self._unaware]:
             del self._clients[connection]
@@ -390,7 +428,11 @@ class IncomingFrames:
     # -- frames ------------------------------------------------------------------------------------------------------
 
     def on_frames(self, connection: Connection, frames: list[bytes]) -> None:
-        """Everything that arrived together on one connection. Raises ProtocolError, which costs the connection."""
+        """Dispatch the frames that arrived together on one connection.
+
+        Raises:
+            ProtocolError: When a frame is malformed. The transport then closes the connection.
+        """
         member = self._members.who(connection)
         if member is not None:
             for frame in frames:
@@ -417,7 +459,7 @@ class IncomingFrames:
             details = decode_details(frame[HEADER_STATUS.size :])
             if not _needs_rules(client.caller) or not self.judge.should_refresh_rules:
                 self._tell_status(client, request, details, knows_rules=self.judge.knows_rules)
-            elif client.connection in self._awaiting_rules or self._server._tasks.is_closed:  # at most one task each
+            elif client.connection in self._awaiting_rules or self._server._tasks.is_closed:  # one task per connection
                 self._tell_status(client, request, details, knows_rules=False)
             else:
                 self._awaiting_rules.add(client.connection)
@@ -442,13 +484,13 @@ class IncomingFrames:
             client.send(self._server.status_frame(request, details, is_whole=is_whole, stale=stale))
             return
         status = self._server.status().as_dict()
-        told = {name: status[name] for name in (*PUBLIC, "why_no_leader", "why_not_ready")}  # for health checks
+        told = {name: status[name] for name in (*PUBLIC, "why_no_leader", "why_not_ready")}  # health checks need these
         if stale is not None:
             told["details"] = {"queries": stale}
         client.send(HEADER_STATUS.pack(Tag.STATUS_ANSWER, request) + encode_msgpack(told))
 
     def _read_stale(self, client: ClientConnection, details: Details | None) -> StaleAnswer | None:
-        """Answer the queries that came with a request for the status; None if there are none, or no state yet."""
+        """Answer the stale reads attached to a status request. Return None without queries or without a state."""
         driver = self._server.driver
         if driver is None or details is None or details.queries is None:
             return None
@@ -456,7 +498,7 @@ class IncomingFrames:
         return driver.requests.read_stale(client, [*map(bytes, details.queries)], size_max)
 
     def _may_see_all(self, client: ClientConnection) -> bool:
-        """Whether this client may see the whole status of a server."""
+        """Return whether the client has permission to see all fields of the server status."""
         driver = self._server.driver
         rights = driver.executor.access.rights_of(client.caller) if driver is not None else None
         return rights is None or rights.has(Right.ADMINISTER, "")
@@ -473,8 +515,9 @@ class IncomingFrames:
             return
         driver = self._server.driver
         if driver is None:
-            # Not formed: no vote, no entry, no promise. But the sender has a cluster, and had none when it said hello.
-            # Releases that form a cluster of all members they have heard do not always say so: make it say hello again.
+            # Before the cluster has formed, this member must not vote, store entries or grant a lease. But the sender
+            # has formed the cluster since it sent its hello, and some earlier releases do not always announce that.
+            # Closing the connection forces a new handshake.
             connection.close()
             return
         if tag == _APPEND:
@@ -485,7 +528,11 @@ class IncomingFrames:
             driver.receive(member, decode_message(frame))
 
     def _read_append(self, frame: bytes) -> Append:
-        """Check that the blocks of an append follow the place that it names, and one another. Raises ProtocolError."""
+        """Decode an APPEND frame, and check that its blocks are contiguous and follow its previous index.
+
+        Raises:
+            ProtocolError: When the frame is malformed, or the blocks do not match the header.
+        """
         append, records = decode_append(frame)
         blocks = decode_records(records, self._max_body)
         if blocks:
@@ -499,7 +546,8 @@ class IncomingFrames:
 
 _QUERY = bytes([Tag.QUERY])
 _ONLY_BATCHES = frozenset({bytes([Tag.BATCH])})
-_IDENTITY, _APPEND, _STATUS = int(Tag.IDENTITY), int(Tag.APPEND), int(Tag.STATUS)  # looked up once, for every frame
+# These tags are converted to plain ints once, because every frame is compared with them.
+_IDENTITY, _APPEND, _STATUS = int(Tag.IDENTITY), int(Tag.APPEND), int(Tag.STATUS)
 
 TO_REQUESTS: dict[int, Callable[[ClientRequests, str, bytes], None]] = {
     Tag.FORWARD: lambda requests, member, frame: requests.from_follower(member, frame),
@@ -512,28 +560,31 @@ TO_REQUESTS: dict[int, Callable[[ClientRequests, str, bytes], None]] = {
 
 
 def _needs_rules(caller: Caller) -> bool:
-    """Whether the caller sees the whole status only at a member that knows the rules.
+    """Return whether the caller may see the full status only if this member's access rules are up to date.
 
-    Operators must see why a member is behind. They call as `admin` or as a member, or without a certificate where the
-    cluster has none.
+    Operators are exempt, because they must be able to see why a member is behind. They connect as `admin`, as a member,
+    or without a certificate if the cluster uses none.
     """
     return bool(caller.name) and not is_almighty(caller.name)
 
 
 def principal_of(connection: Connection) -> Principal | None:
-    """Return who is at the other end, by its certificate. A transport need not tell."""
+    """Return the principal in the peer's certificate, or None if the transport provides none."""
     return getattr(connection, "principal", None)
 
 
 def overlooks(hello: Hello, other: Hello) -> bool:
-    """Whether the sender of `hello` has a cluster, and does not know of the sender of `other`, or not where it is."""
+    """Return whether the sender of `hello` is in a cluster, but lacks the address of the sender of `other`."""
     address = other.places.get(other.member_id)
     return bool(hello.cluster_id and hello.places and address) and hello.places.get(other.member_id) != address
 
 
 def why_outdated(identity: Identity, raft: Raft, hello: Hello) -> str | None:
-    """Return how another member's hello shows that this one's data is older than what it once acknowledged; None if it
-    is not."""
+    """Check whether a peer's hello shows that this member's data directory was rolled back.
+
+    Returns:
+        A description of the evidence, such as a later start or a lost acknowledgement, or None if there is none.
+    """
     name = identity.member.id
     latest = hello.lives.get(name)
     if latest is not None and latest.supersedes(identity.starts[name]):
@@ -553,9 +604,12 @@ def why_outdated(identity: Identity, raft: Raft, hello: Hello) -> str | None:
 
 
 def check_certificate(hello: Hello, connection: Connection, identity: Identity) -> None:
-    """Make sure that the other side is the member it says it is, as far as its certificate tells.
+    """Check that the peer's certificate matches the member id that its hello claims.
 
-    Whether a caller without a certificate is taken has been decided by the transport. Raises AuthenticationError.
+    The transport has already decided whether to accept a peer without a certificate.
+
+    Raises:
+        AuthenticationError: When the certificate belongs to someone else, or to a removed member.
     """
     principal = principal_of(connection)
     name = hello.member_id

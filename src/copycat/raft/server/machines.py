@@ -1,13 +1,15 @@
-"""Makes the state machines of a replica, and logs what goes wrong in them: errors that no caller gets, and slowness.
+"""Creates the state machines of a replica, and logs their exceptions and slow operations.
 
-A server makes them when it opens, and again to read a snapshot into them. `raft.offline` makes them to replay a log.
+A server creates state machines when it opens, and again to load a snapshot. `raft.offline` creates them to replay a
+log.
 
-An exception in a timer or a session hook has no caller, so it is an ERROR. One in an operation reaches the caller,
-without its traceback, which the author of the class needs. If Python raises such ones by itself, as a KeyError, it is a
-WARNING. Others are how a class refuses something, and seen with DEBUG.
+An exception in a timer or a session hook has no caller to receive it, so it is logged as an ERROR. An exception in an
+operation reaches the caller, but without the traceback that the author of the state machine needs. It is logged as a
+WARNING if its type suggests a bug, as `KeyError` does. Other exceptions are the normal way to refuse a call, and are
+logged at DEBUG.
 
-A timer may fail a thousand times a minute, in each of a thousand resources. So for each kind (class, method and
-exception) the log has the first, with its traceback, then the 10th, the 100th and so on.
+A timer may fail a thousand times a minute, in each of a thousand resources. For each combination of class, method and
+exception type, only the 1st, 10th, 100th (and so on) occurrences are therefore logged, with their tracebacks.
 """
 
 import logging
@@ -27,11 +29,11 @@ from copycat.raft.protocol.wire import decode_operations, encode_msgpack, encode
 _log = logging.getLogger(__name__)
 
 MakeMachines = Callable[[ReplicaContext, ValueCodec], Machines]
-"""Makes the state machines of a replica: one, or a manager of many."""
+"""A factory for the state machines of a replica: either a single state machine, or a manager of many."""
 
 
 def new_executor(make_machines: MakeMachines, codec: ValueCodec) -> LogExecutor:
-    """An executor at index 0."""
+    """Create an executor with new state machines and an empty state, at log index 0."""
     context = ReplicaContext()
     return LogExecutor(
         context=context,
@@ -43,19 +45,30 @@ def new_executor(make_machines: MakeMachines, codec: ValueCodec) -> LogExecutor:
 
 
 LOGGED = frozenset(10**power for power in range(19))
-"""Of what may happen very often, these are logged."""
+"""The occurrences of a recurring problem that are logged: the 1st, the 10th, the 100th, and so on."""
 _UNMEANT = (ArithmeticError, AssertionError, AttributeError, LookupError, NameError, TypeError)
-"""What an operation hardly ever raises to refuse a call: it has met a case of which its author did not think."""
+"""The exception types that usually indicate a bug in an operation, rather than a deliberate refusal of the call."""
 
 
 class Mishaps:
-    """The errors of one replica. They are not part of its state."""
+    """Logs the exceptions that a replica's state machines raise, with rate limiting.
+
+    The counts are local, and are not part of the replicated state.
+    """
 
     def __init__(self) -> None:
         self._counts = Counter[tuple[type, str | int, type]]()
 
     def __call__(self, host: MachineHost, method: str | int, error: Exception, *, has_caller: bool = False) -> None:
-        """`method` of the state machine of `host` raised, or an operation with that id. Every member passes over it."""
+        """Count an exception from a state machine, and log it if it is the 1st, 10th, 100th (and so on) of its kind.
+
+        Every member continues with the next entry after such an exception.
+
+        Args:
+            host: The host of the state machine that raised.
+            method: The name of the method that raised, or the id of the operation.
+            has_caller: Whether a client receives the exception as the result of its call.
+        """
         kind = type(host.machine), method, type(error)
         self._counts[kind] += 1
         count = self._counts[kind]
@@ -72,7 +85,7 @@ class Mishaps:
 
 
 def _shown(error: Exception) -> str:
-    """An exception that cannot be shown must not stop a member."""
+    """Return `repr(error)`, or the class name if `repr` raises, so that a broken exception cannot halt the member."""
     try:
         return repr(error)
     except Exception:
@@ -80,7 +93,11 @@ def _shown(error: Exception) -> str:
 
 
 def machines_given(machine: Callable[[], StateMachine] | None, machines: MakeMachines | None) -> MakeMachines:
-    """A function that makes all state machines, from either of the two. Raises ConfigurationError."""
+    """Return the factory for a replica's state machines, from either the `machine` or the `machines` option.
+
+    Raises:
+        ConfigurationError: Unless exactly one of the two options is given.
+    """
     if machines is not None and machine is None:
         return machines
     if machine is None or machines is not None:
@@ -94,20 +111,24 @@ def machines_given(machine: Callable[[], StateMachine] | None, machines: MakeMac
 
 
 SLOW_MS = 250
-"""A quarter of the shortest election timeout by default."""
+"""The duration above which an apply or a state scan is logged as slow.
+
+It is a quarter of the default minimum election timeout.
+"""
 
 
 class Slowness:
-    """Names in the log what holds up a member: a command that takes long, or a state that takes long to look at.
+    """Logs warnings about commands that are slow to apply, and about resources that are slow to snapshot.
 
-    All members and clients wait meanwhile, and a member that stands still for an election timeout is taken for dead.
+    All members and clients wait during such an operation, and a member that stalls for an election timeout is presumed
+    dead.
     """
 
     def __init__(self) -> None:
         self._counts = Counter[str]()
 
     def applied(self, executor: LogExecutor, block: Block, ms: int) -> None:
-        """A block took so long to be applied."""
+        """Warn that applying `block` took `ms` milliseconds, and name the most frequent operations in the block."""
         called = Counter[str]()
         if block.kind == BlockKind.ITEMS:
             for kind, _, _, _, _, blob in iterate_items(block.body):
@@ -123,7 +144,7 @@ class Slowness:
         )
 
     def looked(self, where: str, ms: int) -> None:
-        """The state of a resource took so long to be looked at."""
+        """Warn that scanning the state of the resource `where` for a snapshot took `ms` milliseconds."""
         self._tell(
             where,
             f"{where} took {ms:,} ms to be put into a snapshot, and no command was applied meanwhile. It can hand over "
@@ -137,7 +158,7 @@ class Slowness:
 
 
 def _names(executor: LogExecutor, blob: bytes) -> list[str]:
-    """Return which operations a batch calls; none of one that cannot be read."""
+    """Return the operation name and resource of each command in an encoded batch, or [] if it is malformed."""
     names = []
     try:
         operations = decode_operations(blob)
@@ -145,7 +166,7 @@ def _names(executor: LogExecutor, blob: bytes) -> list[str]:
         return []
     for operation in operations:
         if [*map(type, operation[:3])] != [int, int, int]:
-            continue  # any client can send this, and gets a failure as its result
+            continue  # malformed operation: any client can send one, and gets an error result
         host = executor.machines.hosts.get(operation[0])
         if host is not None:
             names.append(f"{host.name_of(operation[2])} on {host.path or host.where!r}")

@@ -1,4 +1,6 @@
-"""The membership of the cluster: how this member joins and leaves, and how a leader changes the members.
+"""Cluster membership: how this member joins and leaves, and how the leader changes the configuration.
+
+A new member joins as a learner, and is promoted to a voter once it has caught up.
 
 Source: protocol §2, §8.1, §10.9; Raft dissertation §3.10, §4.
 """
@@ -42,17 +44,19 @@ from copycat.util.waiting import Backoff
 _log = logging.getLogger(__name__)
 
 ASK_SECONDS = 1.0
-PARTING_SECONDS = 1.0  # how long a link to a removed member is kept, on which it learns of its removal
+PARTING_SECONDS = 1.0  # a removed member stays connected this long, to learn of its removal
 
 
 class OwnMembership:
-    """This member's place in its cluster: it joins, gets a vote, leaves, and follows the list of members in the log.
+    """Manages this member's own membership: joining as a learner, promotion to voter, and leaving.
+
+    It also applies the configurations in the log to this member, and performs leadership transfers.
 
     Args:
-        form: starts the driver of a cluster that is known now.
-        changed: set whenever who leads may have changed.
-        fail: ends the member.
-        hang_up_on_removed: breaks off calls.
+        leader_changed: An event that is set whenever the leader may have changed.
+        on_cluster_formed: Starts the driver, once the cluster is known.
+        fail: Halts the member with an error.
+        disconnect_removed: Closes the inbound connections of removed members.
     """
 
     def __init__(
@@ -75,7 +79,7 @@ class OwnMembership:
         self._form = form
         self._fail = fail
         self._hang_up_on_removed = hang_up_on_removed
-        self._driver: Driver | None = None  # once the cluster has formed
+        self._driver: Driver | None = None  # set once the cluster has formed
         self.is_leaving = False
 
     @property
@@ -85,7 +89,7 @@ class OwnMembership:
     # -- joining and leaving -----------------------------------------------------------------------------------------
 
     async def join(self, *, vote: bool) -> None:
-        """Join the cluster, take part, and ask for a vote until there is one."""
+        """Join the cluster as a learner and start the driver. If `vote` is true, then request promotion to voter."""
         identity = self._identity
         try:
             outcome = await self._ask(
@@ -103,11 +107,14 @@ class OwnMembership:
             self._fail(error)
 
     async def require_same_cluster(self) -> None:
-        """If a member that is to join already belongs to a cluster, make sure that it is the same one.
+        """Check that a member started with `join` does not already belong to a different cluster.
 
-        The arguments of a start stay the same while members come and go, so all that they name may have left, and
-        another cluster may have their addresses. They are asked for their cluster only if none of them ever was a
-        member. Raises: ForeignDirectoryError.
+        Startup arguments tend to stay the same while the membership changes. All members that they list may therefore
+        have left, and another cluster may now use their addresses. For that reason, the listed servers are queried only
+        if none of them has ever been a member of this cluster.
+
+        Raises:
+            ForeignDirectoryError: When a listed server belongs to a different cluster than this data directory.
         """
         identity = self._identity
         strangers = [member for member in identity.configured if member.id != self._own_id]
@@ -124,8 +131,13 @@ class OwnMembership:
                 )
 
     async def require_not_outgrown(self) -> None:
-        """Before the only voter takes a client, ask those that its arguments name and its log does not: they may have
-        joined since its directory was copied. Raises: ForeignDirectoryError.
+        """Check that the cluster has not gained members that this sole voter's data directory does not know.
+
+        This runs before any client is served. It queries the servers that the startup arguments list but the log does
+        not, because they may have joined after the directory was copied.
+
+        Raises:
+            ForeignDirectoryError: When the directory is a stale copy from before such a server joined.
         """
         identity = self._identity
         if identity.voters == [identity.member]:
@@ -134,7 +146,7 @@ class OwnMembership:
                 identity.check_not_outgrown(hello)
 
     async def _hello_of(self, member: Member) -> Hello:
-        """Return what this member says of itself to a client; nothing if it does not answer."""
+        """Connect to `member` as a client and return its hello, or an empty hello if it does not respond."""
         try:
             connection = await self._transport.connect(member.endpoint, HELLO, lambda *_: None, timeout=ASK_SECONDS)
             connection.close()
@@ -143,10 +155,10 @@ class OwnMembership:
             return Hello(role="member")
 
     async def get_vote(self) -> None:
-        """Ask for the vote that this member is to have, until it has one.
+        """Ask the leader to promote this learner to a voter, and retry until it is promoted.
 
-        A leader that refuses knows of this member's removal, which may still be taken back: once that is certain, the
-        members say so themselves.
+        A permanent refusal means that the leader knows of this member's removal. That removal may still be overwritten,
+        so the request is retried. Once it is committed, the other members report it in the handshake.
         """
         pauses = Backoff(1.0)
         while self._identity.awaits_vote:
@@ -158,7 +170,7 @@ class OwnMembership:
                 await pauses.pause()
 
     async def leave(self, timeout: float) -> None:
-        """Leave for good. Raises: as `change_members`."""
+        """Ask the leader to remove this member permanently. This raises the same errors as `change_members`."""
         self.is_leaving = True
         try:
             await self._ask(ChangeRequest(Change.REMOVE, self._own_id), timeout)
@@ -173,7 +185,11 @@ class OwnMembership:
         return await change_members(self._transport, addresses, asked, timeout, self._delayed)
 
     def _delayed(self, why: str) -> None:
-        """Note why a request is not done yet. Raises ConfigurationError if this member was removed while it joined."""
+        """Record why this member's membership request is still pending, for the status report.
+
+        Raises:
+            ConfigurationError: When this member was removed while it was joining.
+        """
         self._identity.delay = why
         # Servers refuse the certificate of a removed member, so its request never gets the leader's final answer.
         if self._identity.joins and f"{NOT_ALLOWED}{MEMBER_PREFIX}{self._own_id} has left the cluster" in why:
@@ -182,34 +198,33 @@ class OwnMembership:
                 "directory"
             )
 
-    # -- what the log says -------------------------------------------------------------------------------------------
+    # -- changes from the log ----------------------------------------------------------------------------------------
 
     def take_part(self, driver: Driver) -> None:
-        """The cluster has formed, and this driver knows from now on what the log says."""
+        """Attach the driver once the cluster has formed. From now on, the configuration comes from the log."""
         self._driver, self._identity.raft = driver, driver.raft
-        self.levels_raised(driver.executor.context.levels)  # of the snapshot that it begins with
+        self.levels_raised(driver.executor.context.levels)  # the levels of the initial snapshot
 
     def _save(self, job: Callable[[], None]) -> None:
-        """Have metadata written. Before there is a cluster, there is nothing to be remembered."""
+        """Queue a metadata write. Before the cluster has formed there is nothing to persist, so the job is dropped."""
         if self._driver is not None:
             self._driver.save(job)
 
     def members_changed(self, raft: Raft, membership: Membership) -> None:
-        """The log has another list of members: dial them, and remember them for the next start."""
+        """Apply a new configuration from the log: persist it for the next start, and dial any new members."""
         self._identity.configure(decode_configuration(membership.body))
         self._identity.note_removed(certainly_removed(raft))
         self._save(self._directory.save_members(self._identity))
         self._peers.start()
 
     def levels_raised(self, levels: Mapping[str, int]) -> None:
-        """These levels are in force: store them, so that a release that knows less does not start with this
-        directory."""
+        """Record and persist the active feature levels, so that an older release cannot open this directory."""
         self._identity.in_force = levels
         if levels:
             self._save(self._directory.save_levels(levels))
 
     def members_committed(self, index: int, body: bytes) -> None:
-        """A list of members is committed. If this member was removed by it, it stops."""
+        """Handle a committed configuration: record promotions and removals, and halt if this member was removed."""
         configuration = decode_configuration(body)
         self._identity.note_removed(configuration.removed)
         if self._identity.awaits_vote and self._own_id in [member.id for member in configuration.active_members]:
@@ -225,26 +240,29 @@ class OwnMembership:
             )
 
     def _part(self) -> None:
-        """Disconnect removed members: they have had time to learn of their removal."""
+        """Disconnect from removed members, after they have had time to learn of their removal."""
         self._peers.forget_others()
         self._hang_up_on_removed()
 
     def member_moved(self, name: str) -> None:
-        """A member has announced another address: let the clients of this one know."""
+        """Log the new address of member `name`, and send the updated addresses to this server's clients."""
         place = self._identity.addresses.announced[name]
         if place != self._identity.addresses.recorded.get(name):
             _log.info("%s is at %s now", name, place.address, extra={"member": name, "address": place.address})
         if self._driver is not None:
             self._driver.requests.announce()
 
-    # -- data that went back -----------------------------------------------------------------------------------------
+    # -- rolled-back data directories --------------------------------------------------------------------------------
 
     def save_starts(self) -> None:
-        """Remember the members' latest starts for the next start."""
+        """Persist the latest known start counter of each member."""
         self._save(self._directory.save_starts(self._identity))
 
     def outdated(self, hello: Hello, why: str) -> None:
-        """Give up this member's vote until a leader has refilled it, and tell the others which start this is."""
+        """Stop voting until a leader has caught this member up, because its data directory was rolled back.
+
+        This also advances the member's start counter, and announces the new value to the other members.
+        """
         identity = self._identity
         driver = self._driver
         if driver is None:
@@ -264,10 +282,17 @@ class OwnMembership:
             extra={"member": self._own_id, "told_by": hello.member_id},
         )
 
-    # -- letting another lead ----------------------------------------------------------------------------------------
+    # -- leadership transfer -----------------------------------------------------------------------------------------
 
     async def hand_over(self, member: str | None, seconds: float) -> bool:
-        """Let `member` lead, or the most up-to-date one for None. Returns whether this server leads no more."""
+        """Start a leadership transfer, and wait up to `seconds` for this server to step down.
+
+        Args:
+            member: The id of the transferee. None selects the most up-to-date voter.
+
+        Returns:
+            Whether this server is no longer the leader.
+        """
         driver = self._driver
         if driver is None or not self._leads(driver):
             return True
@@ -284,7 +309,7 @@ class OwnMembership:
         return not self._leads(driver)
 
     def leader_changed(self) -> None:
-        """Another member may lead now, or none: wake those that wait for that."""
+        """Wake the tasks that wait for a change of leader."""
         self._changed.set()
 
     def _leads(self, driver: Driver) -> bool:
@@ -292,16 +317,19 @@ class OwnMembership:
 
 
 def certainly_removed(raft: Raft) -> tuple[str, ...]:
-    """The ids of removed members, as far as this member knows for certain."""
+    """Return the ids of the removed members, according to the latest committed configuration."""
     return tuple(decode_configuration(raft.memberships.at(raft.commit_index).body).removed)
 
 
 def check_belongs(raft: Raft, hello: Hello) -> None:
-    """Make sure that this hello is from a member, or from one that may have joined since this member's last news.
+    """Check that `hello` comes from a member, or from a server that may have joined without this member knowing.
 
-    It is neither if its own list of members is no newer than a committed one that lacks it: so a removed member is
-    known even when its id is forgotten. One that has just joined, and has no log yet, may be mistaken for it, but
-    only until this member's log has the change. Raises HandshakeError.
+    The sender is rejected if a committed configuration lacks it, and its own configuration is no newer. This detects a
+    removed member even after its id has dropped off the list of removals. A member that has just joined and has no log
+    yet may be rejected too, but only until the change reaches this member's log.
+
+    Raises:
+        HandshakeError: When the sender is not a member.
     """
     certain = raft.memberships.at(raft.commit_index)
     is_known = hello.member_id in certain.members or hello.member_id in raft.membership.members
@@ -312,19 +340,21 @@ def check_belongs(raft: Raft, hello: Hello) -> None:
         )
 
 
-ASKED_AGAIN_S = 5.0  # within this, a member that wants a vote has asked again, even on a slow link
+# A learner repeats its promotion request within this time, even over a slow link.
+ASKED_AGAIN_S = 5.0
 
 
 class MembershipChanges:
-    """Changes of members that clients have asked this leader for, each until its outcome is certain.
+    """Handles membership change requests on the leader, and responds once the outcome of each is certain.
 
-    One is under way at a time. A request that changes nothing is answered at once, so a client that does not know
-    whether it succeeded asks again. A leader that steps down answers nothing: the outcome is open, and the next one
-    knows it. `post` takes the core's events.
+    Only one change is in flight at a time. A request that changes nothing succeeds at once, so a client can safely
+    retry when it does not know the outcome. A leader that steps down sends no response, because only the next leader
+    knows the outcome.
 
     Args:
-        why_not_to_add: why a member cannot be added, because of what it runs; "" when it can.
-        confirm: see there.
+        post: Queues an event for the Raft core.
+        why_cannot_join: Returns why the software of a joining member is incompatible, or "" if it is compatible.
+        confirm: Runs a callback once a quorum has confirmed that this server is still the leader.
     """
 
     def __init__(
@@ -333,11 +363,15 @@ class MembershipChanges:
         self._post = post
         self._why_not_to_add = why_not_to_add
         self._confirm = confirm
-        self._waiting: dict[bytes, list[tuple[Origin, int]]] = {}  # by the body of the entry
-        self._rounds: dict[str, CatchUpRounds] = {}  # of each member that is to have a vote
+        self._waiting: dict[bytes, list[tuple[Origin, int]]] = {}
+        self._rounds: dict[str, CatchUpRounds] = {}  # by learner that requests promotion
 
     def ask(self, raft: Raft, origin: Origin, frame: bytes) -> None:
-        """Begin what a client's frame asks for, or refuse it. Raises ProtocolError for a frame that cannot be read."""
+        """Start or refuse the membership change or leadership transfer that a CHANGE_MEMBERS frame requests.
+
+        Raises:
+            ProtocolError: When the frame is malformed.
+        """
         request, asked = read_change(frame)
         membership = raft.membership
         configuration = decode_configuration(membership.body)
@@ -349,7 +383,8 @@ class MembershipChanges:
                 raise ConfigurationError(unfit)
             wanted = changed(configuration, asked)
         except ConfigurationError as error:
-            is_certain = membership.index <= raft.commit_index  # otherwise another leader may decide differently
+            # While the configuration is uncommitted, another leader may decide differently.
+            is_certain = membership.index <= raft.commit_index
             refusal = ChangeOutcome(error=str(error), is_final=is_certain)
             self._confirm(origin, partial(_answer, origin, request, refusal))
             return
@@ -368,26 +403,32 @@ class MembershipChanges:
         self._post(ChangeProposed(body))
 
     def refuse(self, origin: Origin, request: int, why: str) -> None:
-        """Tell a client that its request will never be done."""
+        """Send a client a final refusal of its membership change request."""
         _answer(origin, request, ChangeOutcome(error=why, is_final=True))
 
     def refused(self, body: bytes, reason: str) -> None:
-        """The core has not appended the change: tell those that asked for it why."""
+        """Send the waiting clients the reason why the Raft core refused to append the configuration `body`."""
         self._tell(body, ChangeOutcome(error=reason))
 
     def applied(self, index: int, body: bytes) -> None:
-        """The change is committed: tell those that asked for it."""
+        """Report success to the clients that wait for the configuration `body`, which is now committed."""
         self._tell(body, ChangeOutcome(index=index, configuration=body))
 
     def forget(self, raft: Raft) -> None:
-        """This server leads no more, so clients ask the next leader. Only a committed change is still answered."""
+        """Drop the pending requests after stepping down, so that their clients retry at the next leader.
+
+        Requests for an already committed change are retained, and still get their response.
+        """
         membership = raft.membership
         certain = self._waiting.get(membership.body) if membership.index <= raft.commit_index else None
         self._waiting = {membership.body: certain} if certain is not None else {}
         self._rounds.clear()
 
     def _why_behind(self, raft: Raft, name: str) -> str | None:
-        """Return why this member should not have a vote yet: until it keeps up, its vote would only delay commits."""
+        """Return why the learner `name` cannot be promoted to a voter yet, or None if it has caught up.
+
+        A voter that does not keep up with the log would delay commits.
+        """
         role = raft.role
         members = role.members if isinstance(role, Leader) else {}
         self._rounds = {each: rounds for each, rounds in self._rounds.items() if each in members}
@@ -423,20 +464,21 @@ class MembershipChanges:
 
 
 class CatchUpRounds(Struct):
-    """Whether a member keeps up while the log grows: it need not hold the end, but soon all that is in the log now.
+    """Measures whether a learner keeps up with a growing log well enough to be promoted to a voter.
 
-    A round begins when its vote is asked for, and ends half an election timeout later. By then the member must hold all
-    that was in the log at the beginning, durably. Commits that wait for its vote would take as long.
+    The learner does not have to reach the end of the log. A round starts when the learner requests promotion, and lasts
+    half an election timeout. By its end, the learner must have durably stored every entry that existed at its start.
+    Commits that depend on the new voter would take about as long.
 
     Source: Raft dissertation §4.2.1.
     """
 
     progress: Progress
     is_under_way: bool = False
-    kept_up_at: float | None = None  # when the latest round ended, if it ended well
+    kept_up_at: float | None = None  # end time of the latest round, or None if it failed
 
     def begin(self, last_index: int, seconds: float) -> None:
-        """Begin a round, unless one is under way."""
+        """Start a round in which the learner must reach `last_index` within `seconds`, unless a round is running."""
         if not self.is_under_way:
             self.is_under_way = True
             asyncio.get_running_loop().call_later(seconds, self._end, last_index)
@@ -448,12 +490,16 @@ class CatchUpRounds(Struct):
 
     @property
     def keeps_up(self) -> bool:
-        """Whether the latest round ended well, and lately."""
+        """Whether the learner passed the latest catch-up round, and that round ended recently."""
         return self.kept_up_at is not None and asyncio.get_running_loop().time() < self.kept_up_at + ASKED_AGAIN_S
 
 
 def changed(configuration: Configuration, asked: ChangeRequest) -> Configuration:
-    """The configuration asked for. Raises ConfigurationError."""
+    """Return the configuration that results from applying `change` to `configuration`.
+
+    Raises:
+        ConfigurationError: When the change is not valid.
+    """
     if asked.change == Change.ADD:
         return _with_new_member(configuration, asked)
     if asked.change == Change.PROMOTE:
@@ -464,17 +510,22 @@ def changed(configuration: Configuration, asked: ChangeRequest) -> Configuration
 
 
 MEMBER_BYTES_MAX = 512
-"""Of the id, address and incarnation of a new member together. A host name has 253 characters at most."""
+"""The maximum combined size of a new member's id, address and incarnation. A host name has up to 253 bytes."""
 
 CONFIGURATION_BYTES_MAX = 128 << 10
-"""Every member stores the list in its metadata and in the header of each snapshot, which hold 1 MiB."""
+"""The maximum size of an encoded cluster configuration.
+
+Every member stores the configuration in its metadata and in each snapshot header, which are limited to 1 MiB.
+"""
 
 
 def _with_new_member(configuration: Configuration, asked: ChangeRequest) -> Configuration:
-    """Add a member, unless the result is a list that members could not store or read, and would halt at.
+    """Return `configuration` with the requested member added as a learner.
+
+    The result is validated, because a configuration that cannot be stored or parsed would halt every member.
 
     Raises:
-        ConfigurationError: The member cannot be added.
+        ConfigurationError: When the member cannot be added.
     """
     if len(asked.member.encode()) + len(asked.incarnation) > MEMBER_BYTES_MAX:
         raise ConfigurationError(
@@ -492,7 +543,11 @@ def _with_new_member(configuration: Configuration, asked: ChangeRequest) -> Conf
 
 
 def read_change(frame: bytes) -> tuple[int, ChangeRequest]:
-    """The number of a request, and the change that it asks for. Raises ProtocolError."""
+    """Decode a CHANGE_MEMBERS frame into its request id and the requested change.
+
+    Raises:
+        ProtocolError: When the frame is malformed.
+    """
     _, request = unpack(HEADER_CHANGE, frame)
     return request, decode_change_request(frame[HEADER_CHANGE.size :])
 

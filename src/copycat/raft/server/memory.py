@@ -1,15 +1,16 @@
-"""The memory of one member: beyond a limit, a leader takes only commands that free some.
+"""Enforces a member's memory limit: above it, the leader accepts only commands that free memory.
 
-The state is in the memory of every member, and the system kills a process when it has no more. All members hold the
-same, so all would end at one entry, and again at every start. So there is a limit below that, and beyond it commands
-are refused before they reach the log. Everything that lets the state shrink continues: commands that remove something,
-the end of sessions, timers. So does everything that keeps sessions alive.
+Every member holds the whole state in memory, and the operating system kills a process that runs out of it. All members
+would thus be killed at the same entry, and again after every restart. To prevent that, commands are refused before they
+reach the log once a lower limit is exceeded. Everything that shrinks the state continues: commands that remove data,
+session expiry, and timers. Keep-alives continue too.
 
-The limit counts the pages that belong to this process alone; those of files can be read again. Python's allocator
-returns a page only when nothing on it is in use, perhaps never, and reuses the free parts. Asking it how much is free
-would stop everything for more than a second. So beyond the limit, the number of objects decides: when it is an eighth
-below its highest there, commands are taken again. That is a guess, because objects differ in size, so it holds only up
-to a second limit a little above the first. There, the C library is asked to return what it keeps: large values.
+The limit applies to the private pages of the process, because file-backed pages can be evicted. Python's allocator
+releases a page only when it is completely unused, which may never happen, but it reuses the free parts. Querying the
+allocator for its free space would block the process for more than a second. Above the limit, the number of objects
+therefore decides: commands are accepted again once it is an eighth below its peak. That is only an estimate, because
+objects differ in size, so it applies only up to a hard limit slightly above the first. At the hard limit, the C library
+is asked to release the free memory that it retains from large values.
 
 Source: protocol §5.3.
 """
@@ -26,39 +27,48 @@ _log = logging.getLogger(__name__)
 
 MEBIBYTE = 1 << 20
 SHARE = 0.8
-"""Of the memory there is: the limit of a process that does nothing else. An eighth above it is nine tenths; the rest is
-for what is under way: 64 MiB of commands, as much for each slow connection, and what comes between two looks."""
+"""The default memory limit of a dedicated server process, as a fraction of the available memory.
 
-HYSTERESIS = 8  # 1/8 less, and there is room again; 1/8 more, and nothing but returned pages counts ...
-ANSWERS_BYTES = 64 * MEBIBYTE  # ... or so much: what was removed is the answer to that, and kept until it has arrived
+The hard limit is an eighth higher, at 90 %. The rest is for data in flight: 64 MiB of commands, as much again for each
+slow connection, and the growth between two measurements.
+"""
+
+# At 1/8 below the limit, commands are accepted again. At 1/8 above it, only releasing pages helps.
+HYSTERESIS = 8
+# The hard limit is at least this far above the limit, because a removal returns the removed data, and that response is
+# retained until the client has received it.
+ANSWERS_BYTES = 64 * MEBIBYTE
 
 
-LOOK_BYTES = 8 * MEBIBYTE  # of commands: what they take shows before there is much more
-RETURN_S = 10.0  # a request to return pages takes 30 ms for each GiB
+LOOK_BYTES = 8 * MEBIBYTE  # measure again after this many bytes, so that a burst is noticed early
+RETURN_S = 10.0  # releasing free pages takes 30 ms per GiB
 
-GROWTH_S, GROWTH_LOOKS = 60.0, 11  # how often it is remembered, for ten minutes
+GROWTH_S, GROWTH_LOOKS = 60.0, 11  # one sample a minute, covering ten minutes
 
 GIVE_MORE = "give it more (memory_limit); commands that remove something still work"
 
 
 class Memory(Protocol):
-    """The memory that a process takes. A simulation has its own."""
+    """Measures the memory usage of a process. Simulations provide their own implementation."""
 
     def used_bytes(self) -> int | None:
-        """The bytes that belong to it alone; None where the system does not tell."""
+        """Return the private resident memory of the process in bytes, or None if the system does not report it."""
 
     def objects(self) -> int:
-        """Count the blocks of memory that hold Python objects that were made since the start."""
+        """Return the number of memory blocks that Python has allocated for objects since this probe was created."""
 
     def return_pages(self) -> None:
-        """Return pages that hold nothing to the system, if there is a way."""
+        """Release unused memory pages to the operating system, if the platform supports it."""
 
 
 class ProcessMemory:
-    """The memory of this process, on Linux. Make it before there is a state."""
+    """Measures the memory usage of the current process on Linux.
+
+    Create it before the state is loaded, because it takes the current number of objects as its baseline.
+    """
 
     def __init__(self) -> None:
-        self._blocks_before = sys.getallocatedblocks()  # of modules, and of whatever else there was
+        self._blocks_before = sys.getallocatedblocks()  # modules and other existing objects
 
     def used_bytes(self) -> int | None:
         try:
@@ -69,10 +79,11 @@ class ProcessMemory:
         return (int(resident) - int(of_files)) * os.sysconf("SC_PAGE_SIZE")
 
     def objects(self) -> int:
-        return max(1, sys.getallocatedblocks() - self._blocks_before)  # takes a millisecond for each five million
+        # The call takes 1 ms per five million blocks.
+        return max(1, sys.getallocatedblocks() - self._blocks_before)
 
     def return_pages(self) -> None:
-        import ctypes  # only here: most processes never need it
+        import ctypes  # imported lazily, because most processes never need it
 
         trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # only glibc has it
         if trim is not None:
@@ -80,15 +91,16 @@ class ProcessMemory:
 
 
 class MemoryWatch:
-    """The watch over the memory that one member takes, as of the last look.
+    """Compares a member's memory usage with its limit, and decides when the leader must refuse commands.
 
     Args:
-        limit_bytes: 0 for none, and then it does not look.
+        limit_bytes: The memory limit. 0 disables the limit and the measurements.
 
     Attributes:
-        used_bytes: None before the first look.
-        problem: why a leader takes only what frees memory, for people; None while there is room.
-        growth: how much more it takes than some minutes ago, for people; "" if it does not.
+        used_bytes: The latest measurement, or None before the first one.
+        problem: A human-readable reason why a leader accepts only commands that free memory, or None if there is enough
+            memory.
+        growth: A human-readable note on how much the usage has grown in the last minutes, or "" if it has not grown.
     """
 
     def __init__(self, limit_bytes: int, member: str, memory: Memory) -> None:
@@ -97,24 +109,24 @@ class MemoryWatch:
         self.problem: str | None = None
         self._member = member
         self._memory = memory
-        self._is_told = False  # that there is nothing to be known
-        self._objects_max = 0  # the most there were since the limit was reached; 0 below it
+        self._is_told = False
+        self._objects_max = 0  # since the limit was reached; 0 while below it
         self._now = 0.0
         self._returned_at = -RETURN_S
-        self._coming = 0  # bytes of commands since the last look
-        self._past: deque[tuple[float, int]] = deque(maxlen=GROWTH_LOOKS)  # when, and what it took
+        self._coming = 0
+        self._past: deque[tuple[float, int]] = deque(maxlen=GROWTH_LOOKS)  # (time, used bytes)
 
     def expect(self, size: int) -> None:
-        """Expect so many bytes of commands on their way into the state: look now if they may take the last room."""
+        """Count `size` bytes of admitted commands, and measure early if enough have accumulated to matter."""
         self._coming += size
         if self._coming >= LOOK_BYTES:
             self.look(self._now)
 
     def look(self, now: float = 0.0) -> None:
-        """Ask the system. To be called a few times a second.
+        """Measure the memory usage, and update `problem`. Call this regularly.
 
         Args:
-            now: by a clock that only goes forward.
+            now: The current monotonic time in seconds.
         """
         self._coming = 0
         if not self.limit_bytes:
@@ -136,7 +148,8 @@ class MemoryWatch:
             is_low = False
         else:
             objects = self._memory.objects()
-            if was_low or not self._objects_max:  # then only what is in the log adds any, as after a start
+            # While commands are refused, only entries that are already in the log add objects, as after a restart.
+            if was_low or not self._objects_max:
                 self._objects_max = max(self._objects_max, objects)
             enough = self._objects_max - self._objects_max // HYSTERESIS if was_low else self._objects_max
             is_low = objects >= enough or self._with_pages_returned(used) >= self._second_limit
@@ -152,7 +165,10 @@ class MemoryWatch:
         return self.limit_bytes + max(self.limit_bytes // HYSTERESIS, ANSWERS_BYTES)
 
     def _with_pages_returned(self, used: int) -> int:
-        """Return what the process takes once pages without objects are returned, if only they stand in the way."""
+        """Return the memory usage, after releasing free pages if `used` has reached the hard limit.
+
+        Pages are released at most once per `TRIM_INTERVAL_SECONDS`.
+        """
         if used >= self._second_limit and self._now - self._returned_at >= RETURN_S:
             self._returned_at = self._now
             self._memory.return_pages()
@@ -170,12 +186,12 @@ class MemoryWatch:
 
 
 def usual_limit(root: Path = Path("/")) -> int:
-    """SHARE of the memory that this process can have; 0 where the system does not tell."""
+    """Return `DEFAULT_LIMIT_FRACTION` of the memory available to this process, or 0 if that is unknown."""
     return int(min(_limits(root), default=0) * SHARE)
 
 
 def _limits(root: Path) -> Iterator[int]:
-    """Yield what the machine has, and what each control group around this process may take."""
+    """Yield the host's total memory, and the memory limit of each cgroup that contains this process, in bytes."""
     for line in _lines(root / "proc/meminfo"):
         if line.startswith("MemTotal:"):
             yield int(line.split()[1]) * 1024
@@ -183,20 +199,20 @@ def _limits(root: Path) -> Iterator[int]:
     for line in _lines(root / "proc/self/cgroup"):
         _, controllers, path = line.split(":", 2)
         if controllers in ("", "memory"):
-            # Beyond memory.high the system kills no process, but everything becomes very slow.
+            # Above memory.high the kernel kills no process, but throttles it severely.
             names = ("memory.limit_in_bytes",) if controllers else ("memory.max", "memory.high")
             top = groups / "memory" if controllers else groups
             own = top / path.lstrip("/")
-            for group in (own, *own.parents):  # a container may see its own group at the top only
+            for group in (own, *own.parents):  # a container may see its own cgroup only as the root
                 for text in (text for name in names for text in _lines(group / name)):
-                    if text.isdigit():  # or "max"
+                    if text.isdigit():  # "max" means no limit
                         yield int(text)
                 if group == top:
                     break
 
 
 def _lines(file: Path) -> list[str]:
-    """None of a file that is not there, as outside Linux."""
+    """Return the lines of `file`, or [] if it cannot be read, for example on a system other than Linux."""
     try:
         return file.read_text().splitlines()
     except OSError:

@@ -1,4 +1,4 @@
-"""Everything that can be said of a member: each option, its default, and what it may be."""
+"""The configuration options of a member, with their defaults and valid ranges."""
 
 import logging
 from collections.abc import Iterable, Mapping
@@ -18,24 +18,29 @@ from copycat.util.options import SIZES, Options, Range, amount_of
 _log = logging.getLogger(__name__)
 
 MEBIBYTE = 1 << 20
-MEMORY_LIMIT_LEAST = 16 * MEBIBYTE  # less than Python itself takes: a smaller number was meant in another unit
+# Python itself uses more than this, so a lower limit was probably meant in another unit.
+MEMORY_LIMIT_LEAST = 16 * MEBIBYTE
 CHECK_SECONDS = 600
-LEVEL_AFTER_SECONDS = 600.0  # after an upgrade, to see whether to go back
+LEVEL_AFTER_SECONDS = 600.0  # time to decide whether to revert an upgrade
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerLimits:
-    """The limits of a server. Sizes are in bytes, times in ms. Raises ConfigurationError for a limit that is not
-    positive.
+    """The limits that a server enforces on client requests. Sizes are in bytes, and times in milliseconds.
 
     Attributes:
-        max_block_bytes: a turn's commands are cut into blocks of about this size; a larger batch makes a block alone.
-        max_batch_bytes: the most one client sends as a batch: its largest command, or many small ones.
-        max_pending_bytes: commands that wait for the disk; beyond, it refuses them, and clients come back later.
-        max_held_bytes: frames that came before this leader was ready, or before it knew that it leads.
-        max_waiting_queries: queries that wait for a state to be reached.
-        session_timeout_ms_min: the range of clients' session timeouts.
-        session_timeout_ms_max: the range of clients' session timeouts.
+        max_block_bytes: The approximate size of the blocks into which the leader groups commands. A larger batch gets a
+            block of its own.
+        max_batch_bytes: The maximum size of a client's batch, which is one large command or many small ones.
+        max_pending_bytes: The maximum total size of the commands that wait for the disk. Further commands are refused,
+            and clients retry them later.
+        max_held_bytes: The maximum total size of the requests that a newly elected leader buffers until it is ready.
+        max_waiting_queries: The maximum number of queries that wait to be answered.
+        session_timeout_ms_min: The shortest session timeout that a client may request.
+        session_timeout_ms_max: The longest session timeout that a client may request.
+
+    Raises:
+        ConfigurationError: When a limit is not positive.
     """
 
     max_block_bytes: int = 256 << 10
@@ -60,37 +65,38 @@ class ServerLimits:
 
 @dataclass(frozen=True)
 class MemberOptions(Options):
-    """Options of a member.
+    """The options of a cluster member.
 
     Attributes:
-        member: this member's id, one of those in `members`. It may be the Member itself.
-        members: every member, this one included, such as a=h1:5001,b=h2:5001. It may be a list of strings or Members
-            (see `parse_members`).
-        storage: where data is kept; None keeps it in memory, where it dies with the process. With StorageLevel.MEMORY
-            the member is a new one at each start.
-        listen: where to listen, if not at this member's address in `members`. None: there if that is an IP address or
-            localhost, else at all addresses.
-        tls: use TLS, with the PEM file that `copycat certificates` made for this member, or a directory with tls.crt,
-            tls.key and ca.crt. It may be an ssl.SSLContext. None: no TLS, and then only this host is listened to.
-        tls_optional: with `tls`: also accept connections without TLS, while a cluster moves to it.
-        transport: instead of TCP, and of `tls`.
-        config: times of consensus.
-        limits: what is taken from clients.
-        join: with a new directory: join the cluster of the other `members`. One or some of them are enough; without it,
-            they form a new cluster.
-        vote: ask for a vote, as soon as it has caught up; False: it stays without one.
-        check_interval: seconds between two comparisons of all members' states, while this member is the leader; 0: this
-            member never compares. One whose state differs halts. With 0 it also starts with a state that was found to
-            differ.
-        level_max: the highest level of the cluster while this member belongs to it, so that you can go back to an
-            earlier release; without it, levels rise ten minutes after all members were upgraded. What is in force
-            already stays (protocol §7.3).
-        level_after: seconds for which all members must have run without a change before this one, as the leader, raises
-            levels; until then you can go back to the release before. 0: at once.
-        memory_limit: memory that this process may use, such as 512MiB, with a bare number in MiB for the flag and in
-            bytes for Python; above, a leader accepts only commands that remove data; 0: no limit. What your program
-            takes itself counts.
-        random: the only source of randomness; None for the operating system's.
+        member: This member's id, one of those in `members`. A `Member` object is accepted too.
+        members: Every member, this one included, such as a=h1:5001,b=h2:5001. A list of strings or `Member` objects is
+            accepted too (see `parse_members`).
+        storage: Where the member stores its data. None stores it in memory, so it is lost when the process exits. With
+            `StorageLevel.MEMORY`, each start creates a new member.
+        listen: Where to listen, if not at this member's address in `members`. With None, the server listens on that
+            address if it is an IP address or localhost, and otherwise on all interfaces.
+        tls: Use TLS, with the PEM file that `copycat certificates` made for this member, or a directory with tls.crt,
+            tls.key and ca.crt. An `ssl.SSLContext` is accepted too. None disables TLS, and the server then accepts only
+            connections from this host.
+        tls_optional: With `tls`, also accept connections without TLS, while a cluster migrates to TLS.
+        transport: A custom transport, used instead of TCP and `tls`.
+        config: The Raft timing parameters.
+        limits: The limits on client requests.
+        join: If the data directory is new, join the existing cluster of the other `members`. Listing one existing
+            member is enough. Without this option, the listed members form a new cluster.
+        vote: Whether a joining member requests a vote as soon as it has caught up. If false, it remains a learner.
+        check_interval: Seconds between two comparisons of all members' states, while this member is the leader. A
+            member whose state differs halts. With 0, this member takes no part in comparisons, and it starts even if
+            its state was found to differ.
+        level_max: The highest feature level of the cluster while this member belongs to it, so that you can go back to
+            an earlier release. Without it, levels rise ten minutes after all members were upgraded. Levels that are
+            already active stay active (protocol §7.3).
+        level_after: Seconds for which all members must have run unchanged before this member, as the leader, raises
+            feature levels. Until then, you can go back to the previous release. With 0, levels rise at once.
+        memory_limit: Memory that this process may use, such as 512MiB, with a bare number in MiB for the flag and in
+            bytes for Python. Above the limit, a leader accepts only commands that remove data. The memory of your own
+            program counts too. 0 means no limit.
+        random: The member's only source of randomness. None uses the operating system's source.
     """
 
     member: str | Member
@@ -136,12 +142,16 @@ class MemberOptions(Options):
 
     @property
     def everyone(self) -> tuple[Member, ...]:
-        """All members, this one included."""
+        """The parsed `members` option, which includes this member."""
         return parse_members(self.members)
 
     @property
     def own(self) -> Member:
-        """This member, as it stands among all. Raises ConfigurationError if it does not."""
+        """The entry of `members` that the `member` option refers to.
+
+        Raises:
+            ConfigurationError: When `members` has no such entry.
+        """
         for each in self.everyone:
             if self.member in (each, each.id, str(each)):
                 return each
@@ -153,7 +163,7 @@ class MemberOptions(Options):
         )
 
     def watch(self, memory: Memory) -> MemoryWatch:
-        """A watch that keeps what this member takes within its limit."""
+        """Create the monitor that enforces `memory_limit`, and log a warning if the limit is implausibly low."""
         limit = int(self.memory_limit)
         if 0 < limit < MEMORY_LIMIT_LEAST:
             _log.warning(
@@ -166,14 +176,20 @@ class MemberOptions(Options):
 
     @property
     def numbers(self) -> dict[str, int]:
-        """Return the options that are numbers, and hold for any process that keeps the directory of this member."""
+        """The values of `memory_limit` and `level_max`, if set, by option name.
+
+        These settings apply to every process that serves this member's data directory.
+        """
         given = {"memory_limit": self.memory_limit or None, "level_max": self.level_max}
         return {name: int(value) for name, value in given.items() if value is not None}
 
 
 def listen_address(member: Member, listen: str | Address | None) -> Address:
-    """Return where to listen: at the given address; otherwise at the advertised one if that is an IP address or
-    localhost; otherwise on all interfaces. Never at a name, which may not resolve yet."""
+    """Return the address on which the server should listen.
+
+    This is `listen` if it is given. Otherwise it is the member's advertised address if that is an IP address or
+    localhost, and all interfaces if it is a host name, which may not resolve yet.
+    """
     if isinstance(listen, Address):
         return listen
     if listen is not None:

@@ -1,19 +1,21 @@
-"""Keeps teams within their quotas: a leader refuses what is beyond them before it enters the log.
+"""Enforces team quotas on the leader, which refuses excess commands before they enter the log.
 
-The quotas are part of the state, so every leader knows them. What is used is counted by each leader for itself, and
-no result is computed from it.
+A team is a user or a path to which a quota applies. The quotas are part of the replicated state, so every leader knows
+them. Each leader measures the usage for itself, and no replicated result depends on that measurement.
 
-**Entries and bytes of a path** are counted when they may have reached the limit. A batch that only a new count can
-decide is deferred until that count is complete: see `usage.py`.
+**The entries and bytes under a path** are counted when they may have reached the limit. A batch that cannot be decided
+without a new count is deferred until that count is complete: see `usage.py`.
 
-**Commands a second** are paid from an account that fills up all the time, to the worth of a second at most. While there
-is anything in it, a batch may leave a debt of as much: a few large batches cost the leader less than many small ones.
+**Commands per second** are limited by a token bucket that holds at most one second's worth of tokens. While it has any
+tokens, a batch may overdraw it by the same amount, because a few large batches cost the leader less than many small
+ones.
 
-Commands that only remove or give back something are always let in. They are paid, too, as far as there is credit.
+Commands that only remove or release something are always admitted. They still consume tokens, down to the overdraft
+limit.
 
-A batch is let in whole or not at all. The client then sends its commands one by one, and so finds out how many fit.
-A program that calls again and again would take much of the leader's time in this way. So after some refusals the next
-ones are held back for a moment, and the client with them.
+A batch is admitted or refused as a whole. After a refusal, the client resends the commands one by one, and so finds out
+how many fit. A program that retries in a loop would take much of the leader's time in this way. After a burst of
+refusals, further refusals are therefore delayed briefly, which slows the client down.
 
 Source: protocol §5.13.
 """
@@ -31,31 +33,37 @@ from copycat.raft.protocol.rights import quotas_in_words as in_words
 from copycat.raft.server.usage import Fit, PathUsage, Scanner, UsageMeter
 
 TOLD_MS: Final = 10_000
-"""So long a refusal is a problem."""
+"""How long a quota refusal is reported as a health problem."""
 
 PROMPT_MAX, PROMPT_A_SECOND = 100, 2
-"""So many refusals are told at once to each team, and so many more each second."""
+"""The burst size and the rate of the quota refusals that each team receives without a delay."""
 
 HELD_BACK_MS: Final = 250
-"""So long the others wait. Each makes a greedy program call again, which costs the leader as much as a write."""
+"""The delay for quota refusals that exceed a team's allowance of immediate refusals.
+
+Each refusal makes an aggressive client retry, which costs the leader as much as a write.
+"""
 
 COUNT_MS_A_PASS: Final = 3
-"""After this time in one pass of the driver, the other counts wait for the next. A new leader counts all quotas."""
+"""The time that one pass of the driver may spend on counting quota usage.
 
-PATHS_MAX: Final = 10_000  # remembered, whatever they belong to
+The remaining counts wait for the next pass. The limit matters for a new leader, which has to count every quota.
+"""
+
+PATHS_MAX: Final = 10_000  # the cache also holds paths without a quota
 
 REMOVING_WORKS: Final = "removing still works"
 
 
 class Account:
-    """Commands a second of one team, and how many there were in the last whole one.
+    """A token bucket that limits a team's rate, and counts the tokens consumed in the last full second.
 
     Args:
-        most: how much it holds, and how much may be owed.
+        capacity: The maximum number of tokens, and also the maximum overdraft.
 
     Attributes:
-        is_saving: whether it fills beyond that, because commands that arrived at an allowed rate are deferred and will
-            be paid together.
+        may_overfill: Whether the bucket may fill beyond its capacity. This is set while commands that arrived at an
+            allowed rate are deferred, because they will be charged all at once.
     """
 
     def __init__(self, a_second: int, most: int, now_ms: int) -> None:
@@ -69,20 +77,20 @@ class Account:
         self._before = 0
 
     def has(self, count: int, now_ms: int) -> bool:
-        """Whether there is something left, and so many commands do not owe too much."""
+        """Refill the bucket, and return whether it has a token and `count` stays within the overdraft limit."""
         filled = self._left + (now_ms - self._filled_ms) * self._a_second / 1000
         self._left = filled if self.is_saving else min(self._most, filled)
         self._filled_ms = now_ms
         return self._left >= 1 and self._left - count >= -self._most
 
     def pay(self, count: int, now_ms: int) -> None:
-        """Count so many commands that were let in."""
+        """Take `count` tokens from the bucket, down to the overdraft limit."""
         self._left = max(self._left - count, -self._most)
         self._turn(now_ms)
         self._count += count
 
     def latest(self, now_ms: int) -> int:
-        """Return how many there were in the last whole second."""
+        """Return the number of tokens that were consumed in the last full second."""
         self._turn(now_ms)
         return self._before
 
@@ -95,20 +103,25 @@ class Account:
 
 
 class Beyond(NamedTuple):
-    """The reason why commands are refused, for people, and whether the client is to hear it at once."""
+    """The refusal of a batch that exceeds a quota.
+
+    Attributes:
+        reason: A human-readable message that names the quota.
+        is_immediate: Whether to send the refusal at once, instead of after a throttling delay.
+    """
 
     why: str
     at_once: bool
 
 
 class Deferred(NamedTuple):
-    """The verdict on a batch that must wait for a count. The batch is presented again with the same `ticket`."""
+    """The verdict for a batch that must wait for a usage count. The batch is retried with the same `ticket`."""
 
     ticket: int
 
 
 class TeamQuota:
-    """One quota, and how much of it is used."""
+    """The quota of one team (a user or a path), with its current usage and its refusal statistics."""
 
     def __init__(self, name: str, quota: Quota, usage: PathUsage, now_ms: int) -> None:
         self.name = name
@@ -122,17 +135,18 @@ class TeamQuota:
 
     @property
     def meters(self) -> list[UsageMeter]:
-        """The meters that this quota limits or reports. A path reports its entries even without a limit on them."""
+        """The usage meters that this quota limits or reports. A path reports its entries even without a limit."""
         entries = [self.usage.entries] if self.name.startswith(f"{OF_PATH}/") else []
         return [*entries, self.usage.size] if self.quota.size_bytes else entries
 
     def check(
         self, commands: int, size: int, paths: set[str], ticket: int, now_ms: int
     ) -> tuple[str, list[UsageMeter]]:
-        """Compare a batch with this quota.
+        """Check whether a batch of commands fits within this quota.
 
         Returns:
-            The limit that the batch exceeds, in words, or ""; and the meters that cannot decide without a new count.
+            A description of the limit that the batch exceeds, or "" if it exceeds none; and the meters that need a new
+            count before they can decide.
         """
         quota = self.quota
         usage = self.usage
@@ -154,14 +168,14 @@ class TeamQuota:
         return f"{in_words(self.name)}: quota of {what}"
 
     def refuse(self, why: str, now_ms: int) -> str:
-        """Note that something was refused, and why. Returns that."""
+        """Record a refusal with the reason `why` for the statistics and the health check, and return `why`."""
         self.refusals += 1
         self.refused_at = now_ms
         self.why = why
         return why
 
     def refuse_commands(self, why: str, now_ms: int) -> Beyond:
-        """The same, of commands."""
+        """Record the refusal of a batch, and return it with the decision whether to send it at once or delay it."""
         at_once = self._prompt.has(1, now_ms)
         if at_once:
             self._prompt.pay(1, now_ms)
@@ -169,12 +183,12 @@ class TeamQuota:
 
 
 class Quotas:
-    """All quotas of a cluster, for one leadership.
-
-    Attributes: has_work: Whether `advance` has anything to do.
+    """Enforces all quotas of the cluster, for the duration of one leadership.
 
     Attributes:
-        appended: The last admitted sequence number of each session. `Admission` maintains it, also without quotas.
+        has_work: Whether `advance` has anything to do.
+        last_admitted_sequence: The last admitted sequence number of each session. `Admission` maintains it, even
+            without quotas.
     """
 
     def __init__(self, executor: LogExecutor, scanner: Scanner, now_ms: Callable[[], int]) -> None:
@@ -186,20 +200,24 @@ class Quotas:
         self._known: dict[str, Quota] = {}
         self._teams: dict[str, TeamQuota] = {}
         self._has_paths = False
-        self._above: dict[str, list[str]] = {}  # by path: the names of teams with a quota to which it belongs
+        self._above: dict[str, list[str]] = {}  # the teams whose quotas cover each path
         self._tickets = itertools.count(1)  # orders batches, usage requests and counts
         self._counting: dict[UsageMeter, None] = {}  # meters with a count that is requested or in progress
         self._usage_requests: list[tuple[int, Callable[[], object]]] = []
         self._have_limits_changed = False
-        self._deferring: set[Account] = set()  # of the teams that have a deferred batch
+        self._deferring: set[Account] = set()
 
     def why_not(
         self, user: str, session: ServerSession, first: int, count: int, blob: bytes, ticket: int = 0
     ) -> Beyond | Deferred | None:
-        """Decide on a batch of a user's commands. `ticket` is given for a batch that was deferred.
+        """Check a batch of a user's commands against all applicable quotas, and charge the batch if it is admitted.
+
+        Args:
+            ticket: The ticket of a deferred batch that is being retried, or 0 for a new batch.
 
         Returns:
-            None if the batch is admitted, and from then on counts towards its quotas.
+            None if the batch is admitted, a `QuotaRefusal` if it is refused, or `Deferred` if it must wait for a usage
+            count.
         """
         known = self._up_to_date()
         paths = self._executor.paths_of(blob, count) if self._has_paths else set[str]()
@@ -207,7 +225,7 @@ class Quotas:
         if (own := team_of(OF_USER, user)) in known:
             names.add(own)
         if not names:
-            return None  # as most
+            return None  # the common case
         now = self._now_ms()
         size = len(blob)
         teams = [known[name] for name in sorted(names)]
@@ -235,7 +253,7 @@ class Quotas:
             self._deferring.add(team.account)
             for meter in undecided:
                 meter.defer(ticket)
-                self._request_count(meter, next(self._tickets))  # also of batches that were admitted since
+                self._request_count(meter, next(self._tickets))  # including batches admitted since
         return Deferred(ticket)
 
     def _request_count(self, meter: UsageMeter, ticket: int) -> None:
@@ -244,10 +262,12 @@ class Quotas:
         self.has_work = True
 
     def advance(self) -> bool:
-        """Start or continue the requested counts. Call it once in each pass of the driver, after entries were applied.
+        """Start or continue the requested usage counts.
+
+        Call this once in each pass of the driver, after entries were applied.
 
         Returns:
-            Whether the caller must present the deferred batches again, oldest first.
+            Whether the caller must check the deferred batches again, oldest first.
         """
         teams = self._up_to_date()
         has_changed = self._advance_meters() or self._have_limits_changed
@@ -263,7 +283,7 @@ class Quotas:
         return has_changed
 
     def _advance_meters(self) -> bool:
-        """Advance the counts in round-robin order for at most `COUNT_MS_A_PASS`. Return whether any is complete."""
+        """Advance the usage counts round-robin for up to `COUNT_MS_PER_PASS`, and return whether any has finished."""
         now = self._now_ms()
         is_any_complete = False
         for meter in list(self._counting):
@@ -279,7 +299,10 @@ class Quotas:
 
     @contextmanager
     def resuming(self) -> Iterator[None]:
-        """Enclose the presentation of all deferred batches. A team of which none is deferred again stops saving."""
+        """Return a context manager in which the caller retries all deferred batches.
+
+        On exit, the token bucket of each team without a newly deferred batch is limited to its capacity again.
+        """
         before = self._deferring
         self._deferring = set()
         yield
@@ -295,10 +318,10 @@ class Quotas:
         return found
 
     def why_no_session(self, user: str, count: Callable[[], int]) -> str:
-        """Return why this user gets no other session; "" when it does.
+        """Return why `user` may not open another session, or "" if the session quota allows it.
 
         Args:
-            count: how many it has.
+            count: Returns the number of sessions that the user already has.
         """
         team = self._up_to_date().get(team_of(OF_USER, user))
         if team is None or not team.quota.sessions or count() < team.quota.sessions:
@@ -326,17 +349,20 @@ class Quotas:
         return team
 
     def _new_usage(self, path: str) -> PathUsage:
-        """Make the meters of a new quota. Their first count waits for the batches in flight to any path."""
+        """Create the usage meters for a new quota on `path`.
+
+        Their first count waits for all batches in flight, because it is not known which paths those batches affect.
+        """
         usage = PathUsage(path, self._executor, self._scanner)
         for session_id, last_sequence in self.appended.items():
             usage.admit(next(self._tickets), session_id, last_sequence, 0, 0)
         return usage
 
     def watch(self) -> None:
-        """Start the counts for which no client waits yet. Call it a few times a second.
+        """Request the usage counts that no client is waiting for yet. Call this a few times a second.
 
-        These are the first counts of new quotas, and recounts of entries: the estimate assumes one entry for each
-        command, but a transaction or a user's command may add many.
+        These are the first counts of new quotas, and recounts of entries. The estimate assumes one entry per command,
+        but a transaction or a user-defined command may add many.
         """
         now = self._now_ms()
         for team in self._up_to_date().values():
@@ -345,13 +371,13 @@ class Quotas:
 
     @property
     def problem(self) -> str | None:
-        """Return who was refused something lately, for people."""
+        """A human-readable list of the quotas that have recently caused a refusal, or None if there are none."""
         now = self._now_ms()
         told = [each.why for each in self._up_to_date().values() if now - each.refused_at < TOLD_MS]
         return f"quota reached: {'; '.join(told)}" if told else None
 
     def when_counted(self, answer: Callable[[], object], ticket: int = 0) -> None:
-        """Call `answer`, perhaps at once, when `usage` has a recent figure for every quota."""
+        """Call `answer` as soon as `usage` has a recent count for every quota, which may be immediately."""
         ticket = ticket or next(self._tickets)
         if self._refresh(ticket):
             self._usage_requests.append((ticket, answer))
@@ -359,7 +385,7 @@ class Quotas:
             answer()
 
     def _refresh(self, ticket: int) -> bool:
-        """Request a count of each meter whose figure is too old to report, and return whether there is any."""
+        """Request a new count for each meter whose count is too old to report, and return whether there was any."""
         now = self._now_ms()
         meters = [meter for team in self._up_to_date().values() for meter in team.meters]
         outdated = [meter for meter in meters if meter.needs_count_to_report(ticket, now)]
@@ -368,14 +394,14 @@ class Quotas:
         return bool(outdated)
 
     def usage(self, sessions: Mapping[str, int]) -> list[list[Any]]:
-        """Report the latest complete counts, and request new ones for the next call.
+        """Return the latest usage of each quota, and request new counts for the next call.
 
         Args:
             sessions: The number of sessions of each user.
 
         Returns:
-            For each quota: the team, its four limits, their use, and the number of refusals in this leadership. A path
-            is left out until its first count is complete.
+            One row per quota: the team, its four limits, their usage, and the number of refusals in this leadership. A
+            path is omitted until its first count is complete.
         """
         self._refresh(next(self._tickets))
         now = self._now_ms()
@@ -396,7 +422,7 @@ class Quotas:
 
 
 def _names_above(path: str) -> Iterable[str]:
-    """The names of all teams to which something at this path would belong."""
+    """Yield the team names of the root, of each ancestor of `path`, and of `path` itself."""
     yield team_of(OF_PATH, "")
     end = path.find("/")
     while end >= 0:

@@ -1,15 +1,16 @@
-"""Whether a member knows the current access rules: the mode, the grants, and the revoked certificates.
+"""Tracks whether a member has the current access rules: the mode, the grants, and the revoked certificates.
 
-The rules are replicated state. A member that joins, catches up, has just restarted or is out of disk space has old
-rules or none, and its own state cannot tell it so. Before such a member decides anything by its own rules, it asks the
-leader for the index of their last change. It knows the rules once it has applied that index, however much data it
-still lacks. In a cluster without permissions the index is 0, so a member that is behind keeps serving.
+The rules are replicated state. A member that is joining, is catching up, has just restarted or is out of disk space has
+stale rules or none, and cannot detect that from its own state. Before such a member makes an access decision, it asks
+the leader for the log index of the latest rule change. The member has the current rules once it has applied that index,
+however much other data it still lacks. In a cluster without permissions the index is 0, so a lagging member keeps
+serving.
 
-The question is a linearizable query on a route that no client has. A leader of an earlier release answers it like any
-query, with its applied index. That index is never too low.
+The request is a linearizable query on a route that no client uses. A leader on an earlier release answers it like any
+other query, with its applied index, which is never too low.
 
-A restarted member that has no leader to ask searches its log instead. If that holds no restriction which the member has
-not applied, it knows the rules as well as a member that was cut off when its log ended.
+A restarted member without a leader searches its log instead. If the log contains no unapplied restriction, the member's
+rules are as good as those of a member that was partitioned at the point where its log ends.
 
 Source: protocol §5.10.
 """
@@ -33,47 +34,52 @@ from copycat.raft.server.identity import Identity
 from copycat.raft.server.membership import certainly_removed
 
 OWN_ROUTE: Final = 0
-"""The route of a member's own question. The routes of clients begin above it."""
+"""The route number with which a member forwards its own query for the access rules. Client routes are higher."""
 
 RETRY_SECONDS: Final = 0.2
-"""The question is repeated this often, because it is lost when the leader or its connection changes."""
+"""The interval for resending the rules query, which is lost when the leader or the connection to it changes."""
 
 POLL_SECONDS: Final = 0.01
 
 SEARCH_BYTES: Final = 256 << 10
-"""So much of the log is searched in one iteration of the event loop."""
+"""The number of log bytes that are searched for rule changes in one event-loop iteration."""
 
 _RESTRICTIONS: Final = CHANGING_RULES - {Act.GRANT, Act.OPEN_ETCD}
-"""The acts that can take the status or the metrics away from a caller."""
+"""The admin commands that can take away a caller's access to the status or the metrics."""
 
 _NO_OPERATION: Final = encode_operations([[ACCESS, 0, 0]])  # no operation reaches this target
 
 
 class RulesCheck:
-    """Finds out whether one member knows the current access rules. Used on the member's event loop.
-
-    Args: driver: The member's driver.
+    """Determines whether a member has applied the current access rules. Use it on the member's event loop.
 
     Args:
-        is_current: Tells whether the member's state has everything that is committed, but for a moment.
-        ask_leader: Sends a QUERY frame to the leader, whose answer comes to `answered`. Returns False if no leader can
-            be reached.
+        driver: The member's driver.
+        is_current: Returns whether the member's state includes all committed entries, apart from a brief replication
+            delay.
+        send_to_leader: Sends a QUERY frame to the leader, and returns False if no leader is reachable. The response
+            must be passed to `handle_response`.
     """
 
     def __init__(self, driver: Driver, is_current: Callable[[], bool], ask_leader: Callable[[bytes], bool]) -> None:
         self._driver = driver
         self._is_current = is_current
         self._ask_leader = ask_leader
-        self._needed_index: int | None = None  # None until the member was current once, or a leader has answered
-        self._request = driver.now_ms() * 1000  # above the numbers of an earlier start, whose answers may still come
+        self._needed_index: int | None = None  # None until the member was up to date once, or a leader has responded
+        # Start above the request ids of earlier runs, whose responses may still arrive.
+        self._request = driver.now_ms() * 1000
         self._answers: dict[int, asyncio.Future[int]] = {}
         raft = driver.raft
-        # The entry that names a member follows everything that was committed before the member joined.
+        # The configuration entry that adds a member follows all entries that were committed before the member joined.
         self._was_caught_up = raft.membership.index > 0 and raft.member_id in raft.membership.members
-        self._searched: tuple[int, int | None] = (0, None)  # index and chain up to which the log has no restriction
+        # The index and chain checksum up to which the log is known to contain no restriction.
+        self._searched: tuple[int, int | None] = (0, None)
 
     def look(self) -> bool:
-        """Return whether the member's state is current, and remember if it is. May be called on any thread."""
+        """Return whether the member's state is up to date, and if so, remember that it has had the current rules.
+
+        This may be called from any thread.
+        """
         if not self._is_current():
             return False
         if self._needed_index is None:
@@ -82,19 +88,22 @@ class RulesCheck:
 
     @property
     def are_known(self) -> bool:
-        """Whether the member has known the rules since it started, and has not learned of a change that it lacks."""
+        """Whether the member has had the current rules since it started, and knows of no unapplied rule change."""
         if self.look():
             return True
         return self._needed_index is not None and self._driver.executor.applied_index >= self._needed_index
 
     @property
     def relies_on_log(self) -> bool:
-        """Whether the member was caught up before it started, has lost no data, and has not learned the rules since."""
+        """Whether the member must derive the access rules from its own log, because nothing has confirmed them yet.
+
+        This requires that the member was caught up before it restarted, and that it has lost no data.
+        """
         return self._was_caught_up and self._needed_index is None and not isinstance(self._driver.raft.role, Recovering)
 
     @property
     def are_stored(self) -> bool:
-        """Whether `search_log` has shown that the member's state has every restriction that its log holds."""
+        """Whether `search_log` has shown that the member has applied every access restriction in its log."""
         raft = self._driver.raft
         if not self.relies_on_log or self._search_position < raft.log.last_index:
             return False
@@ -104,11 +113,15 @@ class RulesCheck:
     @property
     def _search_position(self) -> int:
         index, chain = self._searched
-        is_valid = chain is not None and self._driver.raft.log.chain_at(index) == chain  # else a leader has replaced it
+        # Otherwise a leader has overwritten the searched entries.
+        is_valid = chain is not None and self._driver.raft.log.chain_at(index) == chain
         return max(index if is_valid else 0, self._driver.executor.applied_index)
 
     async def search_log(self, seconds: float) -> None:
-        """Search the unapplied log for a restriction, for at most `seconds`. The next call continues the search."""
+        """Search the unapplied log entries for an access restriction, for at most `seconds`.
+
+        The next call continues where this call stopped.
+        """
         driver = self._driver
         loop = asyncio.get_running_loop()
         deadline = loop.time() + seconds
@@ -129,18 +142,18 @@ class RulesCheck:
         return any(kind == ItemKind.ACCESS and decode(blob)[0] in _RESTRICTIONS for kind, *_, blob in items)
 
     async def confirm(self, wait_seconds: float, answer_seconds: float) -> bool:
-        """Wait until the member has applied every change of the rules that was committed before this call.
-
-        Args: wait_seconds: How long to wait for a leader, and then how long to wait until the changes are applied.
-
-        Returns:
-            Whether the member has applied them.
-
-        Raises:
-            NoLeaderError: No leader has answered in time.
+        """Wait until the member has applied every access rule change that was committed before this call.
 
         Args:
-            answer_seconds: How long to wait for an answer once a leader was asked, even if another must be elected.
+            wait_seconds: How long to wait for a leader, and then again for the changes to be applied.
+            answer_seconds: How long to wait for a response once the query was sent, even if a new leader must be
+                elected.
+
+        Returns:
+            Whether the member has applied the changes.
+
+        Raises:
+            NoLeaderError: When no leader has responded in time.
         """
         index = await self._ask(wait_seconds, answer_seconds)
         self._needed_index = max(self._needed_index or 0, index)
@@ -175,10 +188,10 @@ class RulesCheck:
             del self._answers[request]
 
     def answered(self, frame: bytes) -> None:
-        """Take the leader's answer. A refusal is ignored, because the question is repeated.
+        """Process the leader's response to a rules query. A refusal is ignored, because the query is retried.
 
         Raises:
-            ProtocolError: The frame is too short.
+            ProtocolError: When the frame is too short.
         """
         if frame[:1] == bytes([Tag.ANSWER]):
             _, request, index, _ = unpack(HEADER_ANSWER, frame)
@@ -188,7 +201,10 @@ class RulesCheck:
 
 
 def is_removed_member(identity: Identity, caller: Caller) -> bool:
-    """Whether the caller is a removed member. One that has come back under another id may have its old certificate."""
+    """Return whether `caller` uses the certificate of a removed member.
+
+    A member that has rejoined under a new id may still use its old certificate, and does not count as removed.
+    """
     name = caller.name.removeprefix(MEMBER_PREFIX)
     if name == caller.name or name not in identity.removed:
         return False

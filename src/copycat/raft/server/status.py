@@ -1,6 +1,7 @@
-"""The status of a server, for people and programs, and those parts of it that only a server can work out.
+"""The status report of a server, and the trackers that supply parts of it.
 
-They are the list of problems, how much was written in the last hour, and whether the host's clock is right.
+The trackers maintain the list of current problems, the write statistics of the last hour, and the skew between the
+members' clocks.
 """
 
 import logging
@@ -26,18 +27,21 @@ from copycat.util.release import RELEASE
 from copycat.util.statistics import Histogram, Latencies
 
 OVER = "_over"
-"""Added to the name of a problem: its end."""
+"""The suffix that turns a problem's name into the name of the incident that reports its resolution."""
 
 OTHERS = ("started", "leader_changed", "members_changed", "by_hand")
-"""Events that are no problems."""
+"""The names of the incidents that are not problems."""
 
 
 class Incident(Struct, frozen=True):
-    """Something that has happened.
+    """A notable event in the life of a member, such as a leader change or the start or end of a problem.
 
     Attributes:
-        time_ms: since 1970.
-        name: that of a problem, which began, or with OVER after it, which ended; or one of OTHERS.
+        time_ms: When the event occurred, in milliseconds since 1970.
+        name: The name of a problem that started, that name plus "_over" if it was resolved, or one of
+            `INFORMATIONAL_EVENTS`.
+        text: A human-readable description.
+        member: The id of the member that reports the event.
     """
 
     time_ms: int
@@ -47,54 +51,59 @@ class Incident(Struct, frozen=True):
 
 
 PUBLIC = ("id", "role", "term", "leader")
-"""What a client sees that has no right to administer, where the cluster has permissions."""
+"""The status fields that a client without the right to administer may see, if the cluster uses permissions."""
 
 
 class Status(DataStruct, frozen=True, kw_only=True):
-    """One server's view, which may differ from another's for a moment.
+    """One server's view of itself and of the cluster, which may briefly differ from another server's view.
 
     Attributes:
-        release: of Copycat, that this member runs.
-        role: "forming" (waits to hear every listed member once, or to be let in), "follower", "candidate", "leader",
-            "passive" (has no vote, or its log is being refilled), or "halted".
-        leader: the id of the leader this server can reach; None while there is none.
-        why_no_leader: what is missing, for people; None while there is a leader.
-        members: id to address.
-        passive: ids of those without a vote.
-        unreachable: id to the reason its last dial failed.
-        removed: the latest ids that have left, which do not return.
-        commit_index: the log as far as it is committed, applied, written, and flushed here.
-        applied_index: the log as far as it is committed, applied, written, and flushed here.
-        last_index: the log as far as it is committed, applied, written, and flushed here.
-        durable_index: the log as far as it is committed, applied, written, and flushed here.
-        first_index: where the log begins here, and the last index that this member's newest snapshot covers, 0 without
-            one.
-        snapshot_index: where the log begins here, and the last index that this member's newest snapshot covers, 0
-            without one.
-        snapshot_problem: why the last one was not taken, or one that it needs cannot come; None once one has been
-            again.
-        snapshot_ms: when the entry at `snapshot_index` was written, in ms since 1970.
-        free_bytes: the room on this member's disk; None where it is not measured.
-        space_problem: why it takes no commands as a leader, or no entries as a follower, because there is not enough
-            room; None while there is enough.
-        memory_bytes: what the process takes; None without a limit.
-        memory_problem: why, as a leader, it takes only commands that free memory; None while there is enough.
-        checked_index: up to where this member's state is known to be that of the majority; 0 while nothing is.
-        check_problem: states differ, and it is not known yet whose is right; None otherwise.
-        levels: those in force, by name.
-        levels_known: how far this member can go.
-        level_max: beyond which it wants none to be raised, 0 for as far as all can go.
-        sessions: open sessions of the cluster; clients connected to this server.
-        clients: open sessions of the cluster; clients connected to this server.
-        flushes: how long the flushes of the log took since the start.
-        protocol_errors: connections closed since then because they sent what is not Copycat's.
-        certificate_until: the last day of this member's certificate, None without TLS.
-        certificate_problem: what to do when that is near; None before.
-        connections_unnamed: connections, both ways, whose other end has shown no certificate, while TLS is optional.
-        failure: why a halted member has halted.
-        why_not_ready: why clients had better ask another member; None when reads and writes find the cluster here.
-        problems: what is wrong, the worst first.
-        incidents: what has happened lately, the newest last.
+        id: This member's id.
+        release: The Copycat release that this member runs.
+        role: One of "forming" (waiting for all listed members, or to be added to the cluster), "follower", "candidate",
+            "leader", "passive" (a learner, or a member that is recovering lost entries), or "halted".
+        term: The current Raft term.
+        leader: The id of the leader, or None if this server cannot reach one.
+        why_no_leader: A human-readable reason why there is no leader, or None if there is one.
+        cluster_id: The cluster's id in hexadecimal, or "" before the cluster has formed.
+        members: The address of each member, by id.
+        passive: The ids of the learners, which are the members without a vote.
+        unreachable: The reason why the last connection attempt failed, for each unreachable member.
+        removed: The ids of the most recently removed members. These ids cannot be reused.
+        commit_index: The highest log index that this member knows to be committed.
+        applied_index: The highest log index that this member has applied.
+        last_index: The last index in this member's log.
+        durable_index: The highest log index that this member has flushed to disk.
+        first_index: The first index in this member's log.
+        snapshot_index: The last index that this member's newest snapshot covers, or 0 if there is no snapshot.
+        snapshot_ms: When the entry at `snapshot_index` was written, in milliseconds since 1970.
+        snapshot_problem: Why the last attempt to take or receive a snapshot failed, or None once an attempt has
+            succeeded.
+        free_bytes: The free space on this member's disk, or None if it is not measured.
+        space_problem: Why a lack of disk space makes this member refuse commands as a leader, or entries as a follower.
+            It is None while there is enough space.
+        memory_bytes: The memory usage of the process, or None if it has no memory limit.
+        memory_problem: Why this member, as a leader, accepts only commands that free memory. It is None while there is
+            enough memory.
+        checked_index: The highest index at which this member's state is known to match the majority's, or 0 if there is
+            none.
+        check_problem: A message while the members' states differ and it is not yet known which is correct, or else
+            None.
+        levels: The active feature levels, by name.
+        levels_known: The highest feature levels that this member supports, by name.
+        level_max: The highest feature level that this member allows. 0 means no limit.
+        sessions: The number of open sessions in the cluster.
+        clients: The number of clients that are connected to this server.
+        flushes: The latencies of the log flushes since the server started.
+        protocol_errors: The number of connections closed since the server started because they sent invalid data.
+        certificate_until: The last day on which this member's certificate is valid, or None without TLS.
+        certificate_problem: Advice on renewing the certificate if it expires soon, or else None.
+        connections_unnamed: The number of inbound and outbound connections whose peer has presented no certificate,
+            while TLS is optional.
+        failure: Why the member has halted, or None if it has not.
+        why_not_ready: Why clients should use another member, or None if this member can serve reads and writes.
+        problems: The current problems, most severe first.
+        incidents: The recent notable events, oldest first.
     """
 
     id: str
@@ -138,7 +147,7 @@ class Status(DataStruct, frozen=True, kw_only=True):
     incidents: list[Incident] = field(default_factory=list)
 
     def as_dict(self) -> dict[str, Any]:
-        """The same as plain values."""
+        """Return the status as a dict of plain, JSON-compatible values."""
         found: dict[str, Any] = to_builtins(self)
         return found
 
@@ -152,7 +161,7 @@ def describe(
     protocol_errors: int,
     problems: "ProblemList",
 ) -> Status:
-    """The status of a server from its parts, those that exist already."""
+    """Build a server's `Status` from its components. `driver` is None until the cluster has formed."""
     raft = driver.raft if driver is not None else None
     why = why_no_leader(identity, driver, peers, failure)
     leader = driver.requests.known_leader if driver is not None and why is None else None
@@ -199,7 +208,7 @@ def describe(
 
 
 def why_no_leader(identity: Identity, driver: Driver | None, peers: Peers, failure: BaseException | None) -> str | None:
-    """Return what is missing for this member to reach a leader, for people; None if it reaches one."""
+    """Return a human-readable reason why this member has no leader, or None if it can reach one."""
     if failure is not None:
         return f"{identity.member.id} has halted: {failure}"
     if driver is not None and driver.requests.known_leader is not None:
@@ -236,15 +245,16 @@ QUIET_S = 10.0
 
 
 class ProblemKind(Struct, frozen=True, kw_only=True):
-    """A kind of problem: when one begins and ends, and what is said then.
+    """The definition of one type of health problem: its messages, and its delays for reporting and resolving.
 
     Attributes:
-        todo: what to do.
-        begins_after: seconds for which it must be so, and not be so any more.
-        ends_after: seconds for which it must be so, and not be so any more.
-        over: the line at its end, followed by the time it took.
-        level: of the line at its beginning, which is its text; None: the part that found it has logged it at once.
-        needs_leader: without a leader it cannot be seen whether it is over.
+        advice: What the operator should do about the problem.
+        resolved_message: The log message when the problem is resolved. The duration is appended to it.
+        report_after_seconds: How long the condition must last before the problem is reported.
+        resolve_after_seconds: How long the condition must be absent before the problem is resolved.
+        log_level: The level at which the start of the problem is logged. None means that the component that detected
+            the problem has already logged it.
+        needs_leader: Whether a leader is needed to tell that the problem is resolved.
     """
 
     todo: str
@@ -258,7 +268,7 @@ class ProblemKind(Struct, frozen=True, kw_only=True):
 KINDS = {
     "halted": ProblemKind(
         todo="Follow its message, then start the member again. The others keep working without it.",
-        over="",  # only with another process
+        over="",  # never resolved within this process
         level=None,
     ),
     "no_leader": ProblemKind(
@@ -293,7 +303,7 @@ KINDS = {
     "not_replaced": ProblemKind(
         todo="Start another member in its place; or remove one more, if there are to be fewer.",
         over="the number of members is odd again",
-        begins_after=600.0,  # which a person needs to replace one
+        begins_after=600.0,  # the time that an operator needs to replace a member
         needs_leader=True,
     ),
     "left_behind": ProblemKind(
@@ -327,7 +337,7 @@ KINDS = {
     "slow_disk": ProblemKind(
         todo="See what else uses the disk, and whether it fails. Every write waits for it.",
         over="disk fast again",
-        needs_leader=True,  # for it to be written to
+        needs_leader=True,  # nothing is flushed without a leader
     ),
     "slow_loop": ProblemKind(
         todo="Give the process more of the processor, and move blocking work of the program to threads.",
@@ -341,7 +351,7 @@ KINDS = {
     "sessions_lost": ProblemKind(
         todo="Look at these clients and the network to them. What they held is free for others.",
         over="sessions stay again",
-        needs_leader=True,  # who makes them expire
+        needs_leader=True,  # only a leader expires sessions
     ),
     "no_snapshot": ProblemKind(
         todo="Mend what the message names. Until then the log keeps growing.",
@@ -358,26 +368,26 @@ KINDS = {
         ends_after=0.0,
     ),
 }
-"""The worst first."""
+"""The definitions of all health problems by name, most severe first."""
 
 
 class _Case(Struct):
-    """A kind of problem, as far as it is known. Times are those of the monotonic clock."""
+    """The tracking state of one type of problem. Times come from the monotonic clock."""
 
-    text: str | None = None  # as reported last
+    text: str | None = None  # the latest report; None if the condition is absent
     over: str = ""
     since: float = 0.0
-    gone_at: float = inf  # since when it is not so any more
+    gone_at: float = inf  # inf while the condition is present
     ended_at: float = -inf
-    quiet: float = 0.0  # for so long it has to be gone
+    quiet: float = 0.0  # grows if the problem recurs
 
 
 UNSEEN = ""
-"""Reported in place of what is wrong: from here it cannot be seen whether something is."""
+"""The result of a health check that cannot be evaluated on this member, for example because it is a follower."""
 
 RUNBOOKS = "docs/how-to/runbooks.md"
 LOOK_AGAIN = "Look again in a moment."
-"""What to do about a problem that seems to be over."""
+"""The advice that is shown for a problem that appears to be resolved."""
 
 QUIET_S_MAX = 300.0
 RETURNS_WITHIN_S = 600.0
@@ -385,13 +395,13 @@ INCIDENTS_KEPT = 100
 
 
 class ProblemList:
-    """The one list of what is wrong with a member, and what happened lately. Log, metrics, health and console show it.
+    """Tracks a member's current problems and recent incidents, for the log, metrics, health checks and console.
 
-    The parts of a server report facts as often as they like. The list decides when a problem begins and ends, so that
-    each is logged once. A problem that soon returns has to stay away for twice as long the next time. So a link that
-    comes and goes all day makes only a few lines.
+    Components report conditions as often as they like. This class decides when a problem starts and when it is
+    resolved, so that each transition is logged once. If a problem recurs soon, it must stay absent twice as long before
+    it is resolved again. A link that flaps all day thus produces only a few log lines.
 
-    Used on the member's loop only.
+    Use this class only on the member's event loop.
     """
 
     def __init__(self, member: str, clock: Clock) -> None:
@@ -404,15 +414,15 @@ class ProblemList:
 
     @property
     def current(self) -> list[Problem]:
-        """Return what is wrong now, the worst first."""
+        """The current problems, most severe first."""
         return [self._current[name] for name in KINDS if name in self._current]
 
     def report(self, name: str, text: str | None, *, over: str = "") -> None:
-        """Report how it is now, and until the next report.
+        """Report the current condition for the problem `name`. It holds until the next report.
 
         Args:
-            text: what is wrong, for people; None: nothing; or UNSEEN.
-            over: what to say at its end instead of the usual.
+            text: A human-readable description of the problem, None if the problem is absent, or `NOT_OBSERVABLE`.
+            resolved_message: Overrides the message that is logged when the problem is resolved.
         """
         case = self._cases[name]
         if text == UNSEEN:
@@ -424,7 +434,7 @@ class ProblemList:
         case.text = text and one_line(text)
 
     def judge(self) -> None:
-        """Begin and end what is due. Call it a few times a second."""
+        """Report the problems that have lasted long enough, and clear those that are over. Call this regularly."""
         now = self._clock.monotonic()
         without_leader = self._cases["no_leader"].text is not None
         for name, case in self._cases.items():
@@ -437,7 +447,7 @@ class ProblemList:
                 elif now - case.since >= KINDS[name].begins_after:
                     self._begin(name, case, case.text, now)
             elif without_leader and KINDS[name].needs_leader:
-                if "no_leader" in self._current:  # otherwise it may be back at once
+                if "no_leader" in self._current:  # otherwise the leader may return at any moment
                     self._lose_sight(name)
             elif problem is not None:
                 if case.gone_at == inf:
@@ -449,7 +459,7 @@ class ProblemList:
                     self._end(name, case, now)
 
     def halt(self, text: str) -> None:
-        """The member has halted. Its other problems no longer matter."""
+        """Replace all current problems with the "halted" problem, because the others no longer matter."""
         if "halted" not in self._current:
             self._current.clear()
             self._begin("halted", self._cases["halted"], text, self._clock.monotonic())
@@ -469,8 +479,10 @@ class ProblemList:
         self.note(name, text, kind.level)
 
     def _lose_sight(self, name: str) -> None:
-        """Take a problem off the list, though no part says that all is well: a worse problem came, or another member
-        looks now."""
+        """Remove a problem without logging it as resolved, because this member can no longer observe it.
+
+        Either a more severe problem hides it, or another member is now responsible for checking it.
+        """
         case = self._cases[name]
         case.text = None
         case.gone_at = inf
@@ -484,7 +496,7 @@ class ProblemList:
         self.note(name + OVER, f"{over} after {case.gone_at - case.since:.1f} s", logging.WARNING)
 
     def note(self, name: str, text: str, level: int | None = logging.INFO) -> None:
-        """Something has happened: count it, keep it for the console, and log it at this level; None: not."""
+        """Count an incident, store it for the console, and log it at `level` unless that is None."""
         text = one_line(text)
         self.counts[name] += 1
         self.incidents.append(Incident(self._clock.wall_ms(), name, text, self._member))
@@ -493,7 +505,7 @@ class ProblemList:
 
 
 def _in_doubt(text: str) -> str:
-    """Return what is said of a problem that is gone, and may return at once."""
+    """Rewrite a problem's text to say that the problem appears to be resolved, although it may still recur."""
     label, colon, rest = text.partition(": ")
     return f"{label}: it seems to be over; before: {rest}" if colon else f"it seems to be over; before: {text}"
 
@@ -501,35 +513,38 @@ def _in_doubt(text: str) -> str:
 SAMPLE_S = 10.0
 SAMPLES_MAX = 360
 BITS = range(10, 40)
-"""Of the nanoseconds that count: from a microsecond to some minutes."""
+"""The bounds of the latency buckets, as powers of two in nanoseconds: from a microsecond to several minutes."""
 
 Sample = tuple[int, float, float | None]
-"""When, in ms since 1970; entries a second since the sample before; and the ms within which 99 of 100 blocks were safe
-and applied, which only the leader knows."""
+"""One sample of the write history: (time in ms since 1970, entries per second, p99 commit latency in ms).
+
+The rate covers the time since the previous sample. The latency runs until a block is committed and applied. Only the
+leader measures it, so it is None on other members.
+"""
 
 
 class LastHour:
-    """The last hour of one server: how much was written, and how long that took, as samples in memory.
+    """Keeps in-memory samples of a server's write rate and commit latency for the last hour.
 
-    Call `look` more often than every ten seconds, on the server's loop.
+    Call `update` on the server's event loop, more often than every ten seconds.
 
     Attributes:
-        written: entries of clients since the start, while this member was level with the others. What it reads from its
-            log or is sent later was written before.
+        entries_written: The number of client entries that this member has applied while it was caught up. Entries that
+            it replays from its log or receives while catching up are excluded, because they were written earlier.
     """
 
     def __init__(self, clock: Clock) -> None:
         self.samples: deque[Sample] = deque(maxlen=SAMPLES_MAX)
         self._clock = clock
         self.written = 0
-        self._seen = 0  # by the state, at the last look
+        self._seen = 0  # `executor.written` at the last update
         self._was_level = False
         self._at: float | None = None
-        self._before = 0  # written before this sample
+        self._before = 0
         self._counts = [0] * len(BITS)
 
     def look(self, driver: Driver) -> None:
-        """Count, and take a sample if it is time."""
+        """Count the newly applied entries, and record a sample if the sampling interval has passed."""
         seen = driver.executor.written
         is_level = driver.requests.why_not_ready() is None
         if is_level and self._was_level:
@@ -549,10 +564,10 @@ class LastHour:
 
 
 def quantile_ms(counts: list[int], q: float) -> float | None:
-    """Return what a share `q` of durations did not exceed, about.
+    """Estimate the `q` quantile of a latency histogram in milliseconds, or return None if it is empty.
 
     Args:
-        counts: how many were within each of BITS. None: of none.
+        counts: The cumulative number of samples up to each bound in `LATENCY_BUCKET_BITS`.
     """
     if not counts[-1]:
         return None
@@ -567,34 +582,42 @@ def quantile_ms(counts: list[int], q: float) -> float | None:
 
 
 APART_MS: Final = 60_000
-"""More than a slow connection makes of it, and less than a wrong time zone."""
+"""The clock difference above which a member's clock is reported as wrong.
+
+It is more than the delay of a slow connection, and less than the error of a wrong time zone.
+"""
 
 
 class ClockComparison:
-    """The comparison of one member's clock with those of others: whether its host shows the time that they show.
+    """Detects whether this member's wall clock differs from the clocks of the other members.
 
-    Nothing that must be right depends on it. But certificates begin and end by it, and people compare the times that
-    members tell. A member says in its hello what time it is. So the others know what its clock shows later, too, unless
-    it is set: then that member says hello again. Each member judges only itself, for most of the others are right.
+    Correctness does not depend on the wall clock. But certificate validity does, and operators compare timestamps
+    between members. Each member sends its wall-clock time in its hello. Its peers can extrapolate from that until the
+    clock is set, and then the member sends a new hello. Each member assesses only its own clock, on the assumption that
+    most of the others are correct.
 
-    Used on the member's loop.
+    Use this class only on the member's event loop.
     """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._began: dict[str, int] = {}  # when, by each member's wall clock, our clock that is never set was at 0
+        # Each member's wall-clock time minus the local boot-time clock, which is never set.
+        self._began: dict[str, int] = {}
         self._told = self._own()
 
     def _own(self) -> int:
         return self._clock.wall_ms() - self._clock.boottime_ms()
 
     def heard(self, member: str, wall_ms: int) -> None:
-        """A member has just said what time it is; 0: it is of a release that does not."""
+        """Record the wall-clock time that `member` has just sent. 0 means that its release does not send the time."""
         if wall_ms:
             self._began[member] = wall_ms - self._clock.boottime_ms()
 
     def was_set(self) -> bool:
-        """Whether this clock was set since the last call that said so. Then let the others know."""
+        """Return whether the local wall clock has jumped since this method last returned true.
+
+        If so, the caller must send the new time to the other members.
+        """
         now = self._own()
         if abs(now - self._told) <= APART_MS:
             return False
@@ -602,7 +625,7 @@ class ClockComparison:
         return True
 
     def why_wrong(self, members: Container[str]) -> str | None:
-        """Return how far it is from the clocks of most of these members, for people; None if it is not."""
+        """Describe how far the local clock is from the clocks of most `members`, or return None if it is close."""
         own = self._own()
         ahead = {name: own - began for name, began in self._began.items() if name in members}
         apart = {name: by for name, by in ahead.items() if abs(by) > APART_MS}

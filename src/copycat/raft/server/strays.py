@@ -1,12 +1,12 @@
-"""Decides whether a member believes a caller that contradicts what it knows of its own cluster. Sans-IO.
+"""Protects a member from stray servers, whose handshakes contradict its view of the cluster. Sans-IO.
 
-A hello can say that this member must stop: that it belonged to a former cluster with another directory, that it was
-removed, or that its directory is a copy from before the caller joined. That may be true. But the caller may also be a
-stray: a forgotten machine, or one of a copy of the cluster that has gone on by itself. A stray says the same to every
-member, so all of them would halt.
+A peer's hello can imply that this member must halt: that it belonged to a former cluster with another directory, that
+it was removed, or that its directory is a copy from before the peer joined. That may be true. But the peer may also be
+a *stray*: a forgotten host, or a member of a copied cluster that has continued on its own. A stray makes the same claim
+to every member, so all of them would halt.
 
-A member of a cluster of several therefore refuses such callers, until a quorum of their own voters has called. Only
-then can their cluster still commit anything, so that two clusters would take writes under one name.
+A member of a multi-member cluster therefore rejects such peers until a quorum of their own voters has connected. Only
+then can their cluster still commit entries, in which case two clusters would accept writes under one name.
 
 Source: protocol §2.3.
 """
@@ -28,17 +28,23 @@ from copycat.raft.server.identity import Identity
 _log = logging.getLogger(__name__)
 
 CALLER_KEPT_MS: Final = 10_000
-"""A caller counts for this long after its latest hello. A member that is refused dials again within a second."""
+"""How long a suspected stray is remembered after its latest hello. A rejected member redials within a second."""
 
 OUTAGE_MS: Final = 30_000
-"""A known stray is refused during an outage of up to this length. After that it may be the leader that is needed."""
+"""How long a known stray is still rejected after this member has lost contact with a quorum.
+
+After that, the supposed stray may be the leader that this member needs.
+"""
 
 DISPROOF_TIMEOUTS: Final = 2
-"""What a hello says is false if a quorum still goes by this member's log this many election timeouts later."""
+"""The number of election timeouts after which a peer's claim of a membership change counts as disproved.
+
+The claim is false if a quorum still follows this member's log this long after the peer's first hello.
+"""
 
 
 class _Caller(Struct):
-    """The times of the first and latest hello of one caller, and whether its refusal was logged."""
+    """The times of a suspected stray's first and latest hello, and whether its rejection was logged."""
 
     first_ms: int
     last_ms: int
@@ -46,10 +52,10 @@ class _Caller(Struct):
 
 
 class Strays:
-    """The callers that contradict one member.
+    """Rejects handshakes from stray servers, such as leftovers of a former cluster or of a copied one.
 
     Args:
-        now_ms: The clock of the member's core.
+        now_ms: The clock of the member's Raft core.
     """
 
     def __init__(self, now_ms: Callable[[], int]) -> None:
@@ -58,11 +64,12 @@ class Strays:
         self._confirmed_ms: int | None = None
 
     def screen(self, identity: Identity, hello: Hello) -> None:
-        """Check a member's hello before anything that it says is believed.
+        """Check whether a peer's hello comes from a stray server, before any of its claims is acted on.
 
         Raises:
-            HandshakeError: The caller is taken for a stray.
-            ForeignDirectoryError: This member has formed a new cluster in the place of one that still works.
+            HandshakeError: When the peer is considered a stray.
+            ForeignDirectoryError: When this member has formed a new cluster in place of a cluster that is still
+                working.
         """
         if not identity.is_formed:
             return
@@ -89,11 +96,11 @@ class Strays:
         )
 
     def _screen_own_cluster(self, identity: Identity, hello: Hello) -> None:
-        """Refuse a caller that knows of a change of members which a working quorum does not know."""
+        """Reject a peer that claims a membership change of which this member's working quorum knows nothing."""
         raft = identity.raft
         name = identity.member.id
         if raft is None or len(raft.voters) == 1:
-            return  # the only voter is its own quorum, also on an older copy
+            return  # a sole voter is its own quorum, even on a rolled-back directory
         if name in hello.removed:
             why = (
                 f"{hello.member_id} says that {name} was removed, but a quorum still has {name} as a member: stop "
@@ -116,11 +123,11 @@ class Strays:
         if confirmed_ms - caller.first_ms > DISPROOF_TIMEOUTS * timeout_ms and age_ms <= OUTAGE_MS:
             raise _refusal(caller, why)
         if age_ms <= timeout_ms:
-            # The change may have been committed a moment ago, so this is not worth a warning yet.
+            # The change may have been committed a moment ago, so no warning is logged yet.
             raise HandshakeError(why)
 
     def _latest_confirmation(self, raft: Raft) -> int | None:
-        """Return when this member last knew that a quorum worked, and that its log had all that was committed."""
+        """Return the last time at which this member knew that a quorum was alive and that its log was current."""
         role = raft.role
         if type(role) is Leader and raft.is_ready:
             self._confirmed_ms = contact_ms(raft, role)
@@ -129,7 +136,7 @@ class Strays:
         return self._confirmed_ms
 
     def _note(self, hello: Hello) -> _Caller:
-        """Remember this caller, and forget those that call no more."""
+        """Record a hello from a suspected stray, and forget the suspects that have not connected recently."""
         now = self._now_ms()
         self._callers = {key: each for key, each in self._callers.items() if now - each.last_ms <= CALLER_KEPT_MS}
         caller = self._callers.setdefault((hello.cluster_id, hello.member_id), _Caller(now, now))
@@ -137,14 +144,14 @@ class Strays:
         return caller
 
     def _has_quorum(self, hello: Hello) -> bool:
-        """Whether several of the sender's voters have called lately, and are a majority of them."""
+        """Return whether a quorum of the sender's voters, and at least two of them, have connected recently."""
         voters = set(hello.members) - set(hello.learners)
         calling = sum((hello.cluster_id, name) in self._callers for name in voters)
         return calling > 1 and calling >= majority(len(voters))
 
 
 def _refusal(caller: _Caller, why: str) -> HandshakeError:
-    """Make the error for a stray, and log it the first time."""
+    """Create the error that rejects a stray server, and log a warning on its first rejection."""
     if not caller.is_logged:
         caller.is_logged = True
         _log.warning("a stray member is refused: %s", why)
@@ -152,10 +159,11 @@ def _refusal(caller: _Caller, why: str) -> HandshakeError:
 
 
 def _is_from_former_cluster(identity: Identity, hello: Hello) -> bool:
-    """Whether every member of this cluster belonged to that of the caller, with an earlier directory.
+    """Return whether all members of this cluster belonged to the sender's cluster, with other data directories.
 
-    The first members of a cluster that has grown may be started with arguments that name no later one. If their disks
-    are new, they form a cluster of their own. After a restore, an operator has decided that they do.
+    The founding members of a cluster that has grown may be restarted with arguments that list none of the later
+    members. If their disks were wiped, they then form a separate cluster by accident. A restore from a backup does not
+    count, because the operator intended a new cluster.
     """
     former = hello.incarnations
     return (

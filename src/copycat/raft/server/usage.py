@@ -1,12 +1,12 @@
-"""Measures the entries and bytes at a path, for the leader's quota checks.
+"""Measures the entries and bytes under a path, for the leader's quota checks.
 
-A count of a large path takes many event-loop iterations, so the leader cannot count for each batch. It keeps the latest
+Counting a large path takes many event-loop iterations, so the leader cannot count for each batch. It stores the latest
 complete count, and adds every batch that it has admitted since, as if no command overwrote anything. That estimate can
 admit a batch, but never refuses one. Only a complete count refuses a batch, and only if the count includes all batches
-that were admitted before this one arrived. Every other batch waits for a new count.
+that were admitted before this batch arrived. Every other batch waits for a new count.
 
-Tickets put these events in order. The leader draws one from a rising sequence when a batch arrives, when it admits a
-batch, and when a count starts.
+*Tickets* order these events. The leader draws a ticket from an increasing sequence when a batch arrives, when it admits
+a batch, and when a count starts.
 
 Source: protocol §5.13.
 """
@@ -23,41 +23,48 @@ from copycat.raft.machine.host import MachineHost
 from copycat.raft.machine.tables import Steps
 
 PIECE_BYTES: Final = 1 << 20
-"""The number of bytes that one pass of the driver counts, which takes a few milliseconds."""
+"""The number of state bytes that a usage count adds up in one pass of the driver, which takes a few milliseconds."""
 
 BYTES_A_MS: Final = 5_000
 RESOURCES_A_MS: Final = 50
-"""A count stays valid for 1 ms for this many bytes or resources, unless a batch is admitted at its path.
+"""A usage count stays valid for 1 ms per this many counted resources, plus 1 ms per `BYTES_PER_VALIDITY_MS` bytes.
 
-Recounting a full path therefore takes a few percent of the leader's time, however often its team is refused.
+Admitting a batch for the path invalidates the count earlier. Recounting a path that is at its quota thus takes only a
+few percent of the leader's time, however often its commands are refused.
 """
 
 COOLDOWN_DIVISOR: Final = 16
-"""Even if a batch waits, a count starts only after this fraction of the previous count's validity has passed."""
+"""The minimum delay between two usage counts is the previous count's validity period divided by this number.
+
+The delay applies even if a batch is waiting.
+"""
 
 RECOUNT_MS: Final = 10
-"""The least cooldown after a provisional count, which is repeated until timers have removed the ended entries."""
+"""The minimum delay before recounting, after a count that included expired entries.
+
+Such a provisional count is repeated until timers have removed those entries.
+"""
 
 REPORT_AGE_MS: Final = 1000
-"""A request for the usage gets a new count unless the latest one stays valid for longer than this."""
+"""A usage report triggers a recount unless the latest count stays valid for longer than this."""
 
 
 class Scanner(Protocol):
-    """The part of the driver that scans the state while no entry is applied."""
+    """The interface of the driver that usage counts need in order to scan the state while no entry is applied."""
 
     @property
     def is_scanning(self) -> bool:
-        """Whether a scan is in progress."""
+        """Whether a scan of the state is in progress."""
 
     def look(self, steps: Steps[None]) -> None:
-        """Start a scan."""
+        """Start an incremental scan of the state, which runs the generator `steps`."""
 
     def wake(self) -> None:
-        """Run a pass soon."""
+        """Schedule the driver to run in the next event-loop iteration."""
 
 
 class Fit(enum.Enum):
-    """The result of comparing a batch with a limit."""
+    """The result of checking a batch against a quota limit. UNKNOWN means that a new usage count is needed."""
 
     FITS = enum.auto()
     EXCEEDS = enum.auto()
@@ -65,14 +72,12 @@ class Fit(enum.Enum):
 
 
 class ScanResult(NamedTuple):
-    """The result of a scan.
-
-    Attributes: amounts: The numbers to add up. They describe the state at the time of the scan, but are computed on
-    demand.
+    """The result of scanning the resources under a path for a usage count.
 
     Attributes:
+        amounts: The numbers to add up. They describe the state at the time of the scan, but are computed lazily.
         resources: The number of resources that were scanned.
-        is_provisional: Whether the amounts include entries that have ended and wait for their removal. Such a count may
+        is_provisional: Whether the amounts include expired entries that have not been removed yet. Such a count may
             admit a batch, but never refuses one.
     """
 
@@ -82,7 +87,7 @@ class ScanResult(NamedTuple):
 
 
 class InFlight(NamedTuple):
-    """A batch that was admitted and may not be applied yet."""
+    """A batch of commands that was admitted to the log, but may not be applied yet."""
 
     ticket: int
     session: int
@@ -92,12 +97,17 @@ class InFlight(NamedTuple):
 
 
 class UsageMeter:
-    """Tracks either the entries or the bytes at one path.
+    """Tracks either the number of entries or the number of bytes under one path, for a quota.
 
-    Attributes: counted: The result of the latest complete count, or None before the first one.
+    Args:
+        scan: Scans the resources under the path.
+        in_flight: Returns the ticket and the amount of each admitted batch that is not applied yet, oldest first.
+        scanner: Runs the scan.
+        is_bytes: Whether the amounts are bytes, which take time to compute.
 
     Attributes:
-        is_reserved: Whether all batches must wait, so that small ones cannot starve a large one that was deferred.
+        counted: The result of the latest complete count, or None before the first count.
+        is_reserved: Whether all batches must wait, so that small batches cannot starve a large deferred one.
     """
 
     def __init__(
@@ -108,23 +118,14 @@ class UsageMeter:
         *,
         is_bytes: bool,
     ) -> None:
-        """Create a meter that has not counted yet.
-
-        Args: scan: Scans the resources at the path.
-
-        Args:
-            in_flight: Returns the ticket and amount of each admitted batch that is not applied yet, oldest first.
-            scanner: Runs the scan.
-            is_bytes: Whether the amounts are bytes, which take time to compute.
-        """
         self.counted: int | None = None
         self.is_reserved = False
         self._scan = scan
         self._in_flight = in_flight
         self._scanner = scanner
         self._is_bytes = is_bytes
-        self._added = 0  # by the admitted batches that `counted` does not include
-        self._last_admitted = 0  # a ticket
+        self._added = 0  # added by admitted batches that `counted` does not include
+        self._last_admitted = 0  # the ticket of the latest admitted batch
         self._includes_before = 0  # `counted` includes all batches with a lower ticket
         self._is_provisional = False
         self._valid_until_ms = 0
@@ -133,14 +134,18 @@ class UsageMeter:
         self._count: _Count | None = None
 
     def admit(self, ticket: int, amount: int) -> None:
-        """Add an admitted batch to the estimate."""
+        """Add the `amount` of an admitted batch to the estimated usage."""
         self._last_admitted = ticket
         self._added += amount
         if self._count is not None:
             self._count.added += amount
 
     def fit(self, amount: int, limit: int, ticket: int, now_ms: int) -> Fit:
-        """Compare the batch that arrived with `ticket`, and would add `amount`, with a limit."""
+        """Check whether a batch that would add `amount` fits within `limit`.
+
+        Args:
+            ticket: The batch's position in the order of arrival.
+        """
         if self.counted is None:
             return Fit.UNKNOWN
         if self.counted + self._added + amount <= limit:
@@ -150,27 +155,27 @@ class UsageMeter:
         return Fit.UNKNOWN
 
     def _is_valid_for(self, ticket: int, now_ms: int) -> bool:
-        """Whether the latest count may decide on what arrived with `ticket`."""
+        """Return whether the latest count is recent enough for the batch or request that arrived with `ticket`."""
         if ticket < self._includes_before:
             return True
         # Entries also expire without any batch, so a count of an idle path is trusted only for a while.
         return self._last_admitted < self._includes_before and now_ms < self._valid_until_ms
 
     def defer(self, ticket: int) -> None:
-        """Note that a batch waits. If a count has already failed to decide on it, later batches wait behind it."""
+        """Record that a batch waits for a count. If a count has already failed to decide it, block later batches."""
         if ticket < self._includes_before:
             self.is_reserved = True
 
     def needs_count_to_report(self, ticket: int, now_ms: int) -> bool:
-        """Whether a request for the usage, which arrived with `ticket`, should wait for a new count."""
+        """Return whether the usage report that was requested with `ticket` should wait for a new count."""
         return not self._is_valid_for(ticket, now_ms) and self._valid_until_ms - now_ms <= REPORT_AGE_MS
 
     def is_outdated(self, now_ms: int) -> bool:
-        """Whether the latest count lacks an admitted batch, and is old enough that a recount is affordable."""
+        """Return whether a batch was admitted after the latest count, and that count's validity has expired."""
         return self._last_admitted >= self._includes_before and now_ms >= self._valid_until_ms
 
     def request_count(self, ticket: int, now_ms: int) -> None:
-        """Request a count that includes all batches before `ticket`, unless one is requested or in progress."""
+        """Request a count that includes all batches admitted before `ticket`, unless a count is already pending."""
         if self._requested is not None or self._count is not None:
             return
         self._requested = ticket
@@ -182,7 +187,11 @@ class UsageMeter:
             self._scanner.wake()
 
     def advance(self, ticket: int, now_ms: int) -> bool:
-        """Start or continue the requested count, and return whether it is complete. `ticket` is a new one."""
+        """Start or continue the requested count, and return whether it is complete.
+
+        Args:
+            ticket: A newly drawn ticket, which marks the start of the count.
+        """
         if self._count is None:
             self._start_if_ready(ticket, now_ms)
         count = self._count
@@ -218,7 +227,7 @@ class UsageMeter:
 
 
 class _Count:
-    """A count in progress. It scans the state first, and then adds up the amounts while entries are applied again."""
+    """A usage count in progress. It scans the state first, and adds up the amounts after applying has resumed."""
 
     def __init__(self, includes_before: int, added: int) -> None:
         self.includes_before = includes_before
@@ -231,7 +240,7 @@ class _Count:
 
 
 class PathUsage:
-    """The meters of one path, and the batches in flight to it."""
+    """The entry meter and the byte meter of one path, and the admitted batches for it that are not applied yet."""
 
     def __init__(self, path: str, executor: LogExecutor, scanner: Scanner) -> None:
         self._path = path
@@ -249,13 +258,16 @@ class PathUsage:
         )
 
     def admit(self, ticket: int, session: int, last_sequence: int, entries: int, size: int) -> None:
-        """Note an admitted batch, which is expected to add at most this many entries and bytes."""
+        """Record an admitted batch, which is expected to add at most `entries` entries and `size` bytes."""
         self._in_flight().append(InFlight(ticket, session, last_sequence, entries, size))
         self.entries.admit(ticket, entries)
         self.size.admit(ticket, size)
 
     def entries_added_by(self, commands: int, paths: set[str]) -> int:
-        """Return how many entries these commands may add. The first entry of an empty resource is counted already."""
+        """Estimate how many entries a number of `commands` on the resources at `paths` may add.
+
+        An empty resource already counts as one entry, so its first entry adds nothing.
+        """
         return commands - len(self._empty & paths)
 
     def _in_flight(self) -> deque[InFlight]:
