@@ -1,4 +1,4 @@
-"""Replicated values and numbers that change in one step."""
+"""Replicated values and counters with atomic updates."""
 
 from typing import TYPE_CHECKING
 
@@ -7,7 +7,7 @@ from copycat.util.lazy_import import load_later
 if TYPE_CHECKING:
     from copycat.atomic.counter import CounterChange, DistributedCounter
     from copycat.atomic.value import DistributedAtomicValue, ValueChange, ValueMirror
-else:  # see `load_later` for why these are not imported here
+else:  # `load_later` explains why these imports are lazy
     __getattr__ = load_later(
         __name__,
         {
