@@ -1,5 +1,4 @@
-"""A pytest plugin: the fixture `copycat_cluster`, a simulated cluster for an async test, and the marker that says
-which.
+"""A pytest plugin with the `copycat_cluster` fixture, a simulated cluster that the `copycat` marker configures.
 
     @pytest.mark.copycat(seeds=range(10), resources=[Counter])
     async def test_a_hit_survives_its_leader(copycat_cluster):
@@ -7,18 +6,20 @@ which.
         copycat_cluster.crash(copycat_cluster.leader())
         assert await hits.hit() == 1
 
-Such a test runs in virtual time, once for each seed, on a cluster that has a leader when it begins and is checked when
-it ends. pytest finds this module by itself when both are installed; nothing else of Copycat imports pytest.
+Such a test runs in virtual time, once for each seed. The cluster has a leader when the test starts, and is checked when
+the test ends. pytest discovers this plugin automatically, and no other part of Copycat imports pytest.
 
-So pytest loads it in every project beside which Copycat is installed, whatever version of pytest that project has. That
-is why it stands outside of the package, whose import takes time, loads the simulator with the first cluster, and uses
-nothing that pytest 6 has not. It also keeps pytest from taking the whole package for a plugin.
+pytest therefore loads the plugin in every project that has Copycat installed, with any version of pytest. For that
+reason, the module is outside the `copycat` package, which is slow to import. It imports the simulator only when a
+cluster is needed, and uses only features of pytest 6. Being outside also keeps pytest from treating the whole package
+as a plugin.
 
-With pytest-asyncio, in either mode, these tests are still run here, for its loops keep real time. So async fixtures of
-its, which live on its loop, do not go with `copycat_cluster`; other fixtures do.
+This plugin runs these tests even if pytest-asyncio is installed, in either mode, because that plugin's loops use real
+time. Async fixtures of pytest-asyncio run on its loop, so they cannot be combined with `copycat_cluster`. Other
+fixtures can.
 """
 
-from __future__ import annotations  # the types that pytest has names for are others in each version
+from __future__ import annotations  # pytest's exported type names differ between versions
 
 import inspect
 import os
@@ -41,31 +42,31 @@ MARKER = (
     "test runs once for each seed"
 )
 OPTIONS = ("members", "resources", "machines", "config", "rule")
-"""Those of SimulatedCluster."""
+"""The marker arguments that are passed to SimulatedCluster."""
 
 RUN = "_copycat_run"
-"""Where the fixture leaves a Run at its test, among the item's attributes: pytest has a stash only from 7 on."""
+"""The attribute of a test item in which the fixture stores its ClusterRun. `item.stash` would need pytest 7."""
 
 
 class Run(NamedTuple):
-    """A cluster and what runs its loop."""
+    """A test's simulated cluster, and the runner of its event loop."""
 
     runner: asyncio.Runner
     cluster: SimulatedCluster
 
 
 class AsInstalled:
-    """Finds the modules of the package before pytest does.
+    """An import finder that loads the `copycat` package without pytest's assertion rewriting.
 
-    pytest rewrites the assertions of plugins, and of all that is installed with one. So it would compile each module of
-    the package again, where nothing may be written in each run, and there are no assertions in it.
+    pytest rewrites assertions in every package that is distributed with a plugin. It would recompile each Copycat
+    module, on every run if the cache is read-only, although the modules contain no assertions.
     """
 
     def __init__(self) -> None:
         self._folder = os.path.join(os.path.dirname(os.path.abspath(__file__)), "copycat", "")
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
-        """Find what Python finds by itself; None: it is not of the package."""
+        """Return Python's default spec for a module of the `copycat` package, or None for any other module."""
         if name.partition(".")[0] != "copycat":
             return None
         found = PathFinder.find_spec(name, path, target)
@@ -73,14 +74,14 @@ class AsInstalled:
 
 
 def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
-    """Before anything imports Copycat."""
+    """Install NoRewriteFinder before anything imports Copycat."""
     finder = AsInstalled()
     sys.meta_path.insert(0, finder)
     early_config.add_cleanup(lambda: sys.meta_path.remove(finder))
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Take --copycat-seeds."""
+    """Add the `--copycat-seeds` option."""
     parser.getgroup("copycat").addoption(
         "--copycat-seeds",
         metavar="N",
@@ -90,7 +91,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Make the marker known."""
+    """Register the `copycat` marker, and validate `--copycat-seeds`."""
     config.addinivalue_line("markers", MARKER)
     count = config.getoption("--copycat-seeds")
     if count is not None and count < 1:
@@ -98,7 +99,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """One test for each seed."""
+    """Parametrize each test that uses `copycat_cluster` with its seeds."""
     name = metafunc.definition.name
     if FIXTURE not in metafunc.fixturenames:
         if any(mark.name == "copycat" for mark in metafunc.definition.own_markers):
@@ -122,7 +123,7 @@ def _seeds(name: str, given: Any) -> list[int]:
 
 
 def _marked(item: pytest.Item) -> dict[str, Any]:
-    """Return what the markers say: that of the test before that of its class, and so on."""
+    """Merge the arguments of a test's `copycat` markers. The marker closest to the test takes precedence."""
     found: dict[str, Any] = {}
     for mark in item.iter_markers("copycat"):
         unknown = [repr(each) for each in mark.args] + [key for key in mark.kwargs if key not in ("seeds", *OPTIONS)]
@@ -135,7 +136,7 @@ def _marked(item: pytest.Item) -> dict[str, Any]:
 
 @pytest.fixture
 def copycat_cluster(request: pytest.FixtureRequest) -> Iterator[SimulatedCluster]:
-    """A SimulatedCluster for an async test, which finds it started; see the marker `copycat`."""
+    """Provide a started SimulatedCluster to an async test. Configure it with the `copycat` marker."""
     import asyncio
 
     from copycat.testing.simulator.cluster import SimulatedCluster
@@ -154,14 +155,14 @@ def copycat_cluster(request: pytest.FixtureRequest) -> Iterator[SimulatedCluster
 
 
 def _coroutine_function(function: Any) -> Any:
-    """A test as it was written, if that is async: pytest-asyncio has wrapped it by the time it is called."""
+    """Return the async function behind a test, which pytest-asyncio may have wrapped, or None if it is not async."""
     function = inspect.unwrap(function, stop=inspect.iscoroutinefunction)
     return function if inspect.iscoroutinefunction(function) else None
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
-    """Run the test in virtual time; None: it is not one of ours."""
+    """Run a test that uses `copycat_cluster` in virtual time. Return None to leave other tests to pytest."""
     found: Run | None = vars(pyfuncitem).get(RUN)
     if found is None:
         return None
@@ -178,7 +179,7 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
-    """Tell the seed of a test that failed."""
+    """Add the seed, and a command that reproduces the failure, to the report of a failed test."""
     outcome = yield
     report: pytest.TestReport = outcome.get_result()
     found: Run | None = vars(item).get(RUN)

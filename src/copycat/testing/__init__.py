@@ -1,5 +1,7 @@
-"""Tests for programs that use Copycat, and for Copycat itself: state machines and resources without servers, failing
-disks, and whole clusters in virtual time, under faults.
+"""Tools for testing Copycat and programs that use it.
+
+They run state machines and resources without servers, simulate failing disks, and run whole clusters in virtual time
+with injected faults.
 """
 
 from typing import TYPE_CHECKING
@@ -13,7 +15,8 @@ if TYPE_CHECKING:
     from copycat.testing.simulator.disk import FaultyDisk
     from copycat.testing.simulator.loop import VirtualLoop
     from copycat.testing.simulator.network import LinkRule
-else:  # who starts processes needs no simulator
+# Import lazily, so that code which only starts server processes does not load the simulator.
+else:
     __getattr__ = load_later(
         __name__,
         {

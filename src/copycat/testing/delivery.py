@@ -1,12 +1,14 @@
-"""Check what listeners received: every message once, in the one order, and no other.
+r"""A checker for topics: listeners must receive every published message exactly once, in the same order.
 
-Linearizability is not the notion for a topic, whose messages arrive some time after they were published. In the history
-of a topic, where no two messages are alike:
+Linearizability does not fit a topic, because messages arrive some time after they are published. The messages in a
+topic's history must be unique. The history has these operations:
 
-- `publish` with the message as value; the answer does not matter.
-- `listen`: when it is `ok`, that process hears all that is published from then on.
-- `receive` answers a message, by the process that listens; one operation for each. `index`, where known, is its place.
-- `close`: from its invocation on that process need not hear any more. So it is after an operation that ended in `info`.
+- `publish` has the message as its value. Its result is ignored.
+- After `listen` completes with `ok`, the process must receive every message that is published later.
+- `receive` returns one message to a listening process. Its `index`, if present, is the message's log index.
+- After `close` is invoked, or any operation ends in `info`, the process need not receive further messages.
+
+For example:
 
     violations = check_delivery(read("run.jsonl"))
     assert not violations, "\n".join(violations)
@@ -24,12 +26,12 @@ from copycat.testing.history import FAIL, INFO, INVOKE, NEMESIS, OK, Event, Hist
 from copycat.testing.recorder import Recorder
 
 Node = int | tuple[Hashable]
-"""A moment, which is a place in the history; or a message, alone in a tuple."""
+"""A node of the happens-before graph: a position in the history, or a message wrapped in a 1-tuple."""
 
 
 @dataclass(slots=True)
 class _Message:
-    """The places in the history where a message was published and answered, and whether it is certain that it was."""
+    """The history positions of a message's `publish` operation, and whether it is known to have taken effect."""
 
     begun: int
     ended: int | None = None
@@ -39,7 +41,7 @@ class _Message:
 
 @dataclass(slots=True)
 class _Listener:
-    """From which place in the history to which a client listens, and what was received: message, place, index."""
+    """The history positions between which a process listened, and the (message, position, index) that it received."""
 
     opened: int | None = None
     closed: int | None = None
@@ -47,13 +49,14 @@ class _Listener:
 
 
 def check_delivery(history: History, *, settled: bool = True) -> list[str]:
-    """Find what is wrong with the deliveries in a history, each in words; empty when nothing is.
-
-    Raises HistoryError when a message is published twice, or an operation is none of a topic's.
+    """Return a description of each delivery violation in a history, or an empty list if there is none.
 
     Args:
-        settled: the history ends when every listener has had the time to receive all there is. False: what would have
-            come after the last message that a listener received is not missed.
+        settled: Whether every listener had time to receive all messages before the history ended. If false, messages
+            after a listener's last received message do not count as missing.
+
+    Raises:
+        HistoryError: If a message is published twice, or an operation is not a topic operation.
     """
     topics: dict[str, _Topic] = {}
     for place, event in enumerate(history.events):
@@ -75,7 +78,7 @@ class _Topic:
         self._publishing: dict[int | str, _Message] = {}  # by process
 
     def take(self, place: int, event: Event) -> None:
-        """Follow one event more."""
+        """Update the messages and listeners from the event at position `place` in the history."""
         if event.f == "publish":
             self._take_publish(place, event)
             return
@@ -103,7 +106,7 @@ class _Topic:
             message.is_certain = True
 
     def violations(self, settled: bool) -> Iterator[str]:
-        """Yield what is wrong."""
+        """Yield a description of each delivery violation on this topic."""
         for listener in self._listeners.values():
             for value, _, _ in listener.received:
                 if value in self._messages:
@@ -119,7 +122,7 @@ class _Topic:
             yield f"no order of publishing explains what was received when: see {', '.join(dict.fromkeys(circle))}"
 
     def _superfluous(self, listener: _Listener) -> Iterator[str]:
-        """Yield what a listener received that it should not have."""
+        """Yield a violation for each duplicate, unpublished or out-of-order message that `listener` received."""
         seen: set[Hashable] = set()
         last = -1
         for value, _, index in listener.received:
@@ -136,7 +139,7 @@ class _Topic:
             seen.add(value)
 
     def _missing(self, listener: _Listener, predecessors: dict[Node, set[Node]], settled: bool) -> Iterator[str]:
-        """Yield what it should have received: what came before something it did, and in a settled history all."""
+        """Yield a violation for each message that `listener` skipped, or never received in a settled history."""
         if listener.opened is None:
             return
         received = {value for value, _, _ in listener.received}
@@ -150,10 +153,11 @@ class _Topic:
                 yield f"never received {value!r}"
 
     def _predecessors(self) -> dict[Node, set[Node]]:
-        """Return what certainly came before what.
+        """Return the happens-before graph, as a mapping from each node to its direct predecessors.
 
-        A moment before the next; a message after it was invoked, and before it was answered, before it was received,
-        and before what the same listener received after it. There is one order of all unless this goes in a circle.
+        Each history position precedes the next. A message follows its invocation. It precedes its acknowledgement, each
+        of its deliveries, and the next message that the same listener received. A total order exists unless the graph
+        has a cycle.
         """
         graph: dict[Node, set[Node]] = {}
         for value, message in self._messages.items():
@@ -177,7 +181,7 @@ class _Topic:
 
 
 def _ancestors(predecessors: dict[Node, set[Node]], nodes: list[Node]) -> set[Node]:
-    """All that certainly came before any of these."""
+    """Return all nodes that transitively precede any of `nodes`."""
     found: set[Node] = set()
     while nodes:
         for node in predecessors.get(nodes.pop(), ()):
@@ -191,9 +195,9 @@ RETRY_SECONDS = 0.2
 
 
 class Hearing:
-    """A listener in the history: `listen`, then `receive` for each thing heard, until `close`.
+    """Records a listener in a history: `listen`, then a `receive` for each value, and finally `close`.
 
-    What is heard before the listening is known to have begun is written down after that.
+    Values that arrive before `listen` has completed are buffered, and recorded after it.
     """
 
     def __init__(self, recorder: Recorder, path: str) -> None:
@@ -202,10 +206,10 @@ class Hearing:
         self._is_open = self._is_closed = False
 
     async def open(self, listen: Callable[[], Awaitable[Any]], **options: Any) -> Any:
-        """Begin, however often that has to be tried; the result is that of `listen`.
+        """Call and record `listen`, retrying on CopycatError until it succeeds, and return its result.
 
         Args:
-            options: of `Caller.record`.
+            **options: Options for `Caller.record`.
         """
         while True:
             try:
@@ -214,7 +218,7 @@ class Hearing:
                 await asyncio.sleep(RETRY_SECONDS)
 
     async def begin(self, listen: Callable[[], Awaitable[Any]], **options: Any) -> Any:
-        """Try once to begin. Raises what `listen` raises."""
+        """Call and record `listen` once, and return its result. Its exceptions propagate."""
         answer = await self._caller.record("listen", listen, **options)
         self._is_open = True
         waiting, self._waiting = self._waiting, []
@@ -225,7 +229,7 @@ class Hearing:
         return answer
 
     def take(self, value: Any) -> None:
-        """Something was heard."""
+        """Record that the listener received `value`."""
         if self._is_closed:
             return
         if self._is_open:
@@ -234,7 +238,7 @@ class Hearing:
             self._waiting.append(value)
 
     def close(self) -> None:
-        """Nothing need be heard from now on."""
+        """Record that the listener need not receive any further values."""
         if self._is_open and not self._is_closed:
             self._caller.invoke("close")
         self._is_closed = True

@@ -1,4 +1,4 @@
-"""A disk that fails, for programs: `copycat.testing.simulator.disk` by its documented name."""
+"""The public import path of the fault-injecting disk in `copycat.testing.simulator.disk`."""
 
 from copycat.testing.simulator.disk import FaultyDisk, PowerFailure
 

@@ -1,5 +1,4 @@
-"""Hindrances that keep members away for good, for programs: `copycat.testing.simulator.hindrance` by its documented
-name."""
+"""The public import path of `Hindrance`, the permanent faults of `copycat.testing.simulator.hindrance`."""
 
 from copycat.testing.simulator.hindrance import Hindrance
 

@@ -1,24 +1,28 @@
-"""Histories: what clients asked, and what came of it, as lines that any checker can read.
+"""Histories: logs of client operations and their outcomes, in a format that any checker can read.
 
-The file is JSON Lines. The first line is `{"format": "copycat-history/1"}`, with whatever else is worth knowing, such
-as a seed. Each further line is one event, in the order in which things happened:
+A history file is in JSON Lines format. The first line is `{"format": "copycat-history/1"}`, plus any metadata, such as
+a seed. Each further line is one event, in chronological order:
 
     {"time": 1204, "process": 0, "type": "invoke", "f": "put", "resource": "users", "key": "ann", "value": 41}
     {"time": 1519, "process": "nemesis", "type": "info", "f": "stop", "value": "a"}
     {"time": 1733, "process": 0, "type": "ok", "f": "put", "resource": "users", "key": "ann", "value": null}
 
-- `time`: nanoseconds of a monotonic clock, never less than on the line before.
-- `process`: a number; it does one thing at a time. `"nemesis"` causes faults, with lines of type `info`.
-- `type`: `invoke` begins an operation and one of three ends it: `ok`: it took effect; `fail`: it did not, and never
-  will; `info`: that is not known. After `info` the process number is never used again: what it began may still take
-  effect. An operation that nothing ends is as one that ends in `info`.
-- `f`: which operation. `resource`: the path, where there are several. `key`: which part of the resource, if it has any.
-- `value`: of an invocation, what was asked: the argument, or a list of several; of `ok`, what was answered. Left out of
-  `ok` where that is not known; null is a value.
-- `index`: the operation's place in the log, where known. `error`: what went wrong, for people.
+- `time`: Nanoseconds on a monotonic clock. It never decreases from line to line.
+- `process`: The number of a client that performs one operation at a time. The process `"nemesis"` records faults, in
+  lines of type `info`.
+- `type`: `invoke` starts an operation. `ok` means that it took effect, `fail` that it did not and never will, and
+  `info` that the outcome is unknown. After `info`, the process number is never reused, because the operation may still
+  take effect. An operation without a completion counts as `info`.
+- `f`: The name of the operation.
+- `resource`: The resource's path, if the history covers several resources.
+- `key`: The part of the resource that the operation addresses, if any.
+- `value`: For `invoke`, the argument, or a list of several arguments. For `ok`, the result, which is omitted if it is
+  unknown. Null is an ordinary value.
+- `index`: The operation's log index, if known.
+- `error`: A human-readable error message.
 
-Members with other names are for others, and are passed over. A last line that was cut short, because the writer was
-killed, is as if it had not been begun: the recorder writes an invocation before it is made, and an end after it.
+Other fields are ignored. So is a last line that was truncated because the writer was killed. That is safe, because the
+recorder writes an invocation before the call, and a completion after it.
 
 Source: docs/how-to/test-under-faults.md "The file".
 """
@@ -50,12 +54,15 @@ class _Unstated:
 
 
 UNSTATED: Final[Any] = _Unstated()
-"""The answer that is not known, of an operation that may or does have one."""
+"""The placeholder for an operation's result when that result is unknown."""
 
 
 class HistoryError(UsageError, ValueError):
-    """A history that cannot have happened, or a file that is not a history. `line` counts from 1; 0: no line of a
-    file."""
+    """A history is inconsistent, or a file is not a valid history.
+
+    Attributes:
+        line: The line number in the file, counted from 1, or 0 if the error concerns no particular line.
+    """
 
     def __init__(self, message: str, *, line: int = 0) -> None:
         super().__init__(f"line {line}: {message}" if line else message)
@@ -64,7 +71,12 @@ class HistoryError(UsageError, ValueError):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Event:
-    """One line of a history. `key` None: the resource has no parts. `value` UNSTATED: an answer that is not known."""
+    """One line of a history: an invocation, a completion or a fault.
+
+    Attributes:
+        key: The part of the resource that is addressed, or None if the resource has no keys.
+        value: The argument or result. UNSTATED means that the result is unknown.
+    """
 
     time: int
     process: int | str
@@ -77,7 +89,7 @@ class Event:
     error: str | None = None
 
     def to_json(self) -> str:
-        """The line, without its end."""
+        """Return the event as a line of JSON, without a newline."""
         facts: dict[str, Any] = {"time": self.time, "process": self.process, "type": self.type, "f": self.f}
         if self.resource:
             facts["resource"] = self.resource
@@ -94,13 +106,15 @@ class Event:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Operation:
-    """An invocation and its end. `begun` and `ended` are places in the history, `invoked` and `completed` times in ns.
+    """An invocation paired with its completion.
 
     Attributes:
-        result: UNSTATED when it took effect and the answer is not known, or when it is not known whether it took
-            effect.
-        ended: None when that is not known; then it may take effect at any time, or never.
-        completed: None when that is not known; then it may take effect at any time, or never.
+        result: The result, or UNSTATED if the result or the outcome is unknown.
+        begun: The position of the invocation in the history.
+        ended: The position of the completion. None means that the outcome is unknown, so the operation may take effect
+            at any later time, or never.
+        invoked: The time of the invocation, in nanoseconds.
+        completed: The time of the completion, in nanoseconds, or None if the outcome is unknown.
     """
 
     process: int
@@ -117,7 +131,7 @@ class Operation:
     error: str | None = None
 
     def __str__(self) -> str:
-        """In words: `process 2: put('ann', 41) → None`."""
+        """Format the operation like `process 2: put('ann', 41) → None`."""
         arguments = [] if self.key is None else [repr(self.key)]
         if isinstance(self.argument, tuple):
             arguments += [repr(each) for each in self.argument]
@@ -129,7 +143,10 @@ class Operation:
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """Events in order, and what the first line says besides the format. Made by `read`, or a Recorder."""
+    """A chronological sequence of events, with the metadata from the file's header in `facts`.
+
+    Get a history from `read` or from a Recorder.
+    """
 
     events: tuple[Event, ...]
     facts: Mapping[str, Any] = field(default_factory=dict)
@@ -146,25 +163,25 @@ class History:
         return len(self.events)
 
     def write(self, path: str | Path) -> None:
-        """Write the file, over what was there."""
+        """Write the history to `path`, replacing any existing file."""
         lines = [header(self.facts), *(event.to_json() for event in self.events)]
         Path(path).write_text("\n".join(lines) + "\n", encoding="utf-8")
 
     def only(self, *resources: str) -> "History":
-        """Return what was done to these resources. Faults stay."""
+        """Return a history with only the operations on the given resources, and all faults."""
         kept = tuple(each for each in self.events if each.resource in resources or each.process == NEMESIS)
         return replace(self, events=kept)
 
     def counts(self) -> dict[str, int]:
-        """Count the operations that ended in `ok`, `fail` and `info`. Few `ok`: the history says little."""
+        """Count the operations that ended in `ok`, `fail` and `info`. A history with few `ok` proves little."""
         ends = Counter(event.type for event in self.events if event.process != NEMESIS)
         begun = ends.pop(INVOKE, 0)
         return {OK: ends[OK], FAIL: ends[FAIL], INFO: begun - ends[OK] - ends[FAIL]}
 
     def operations(self) -> list[Operation]:
-        """Return what took effect or may have, in the order of invocation; without what certainly did not."""
-        found: dict[int, Operation] = {}  # by place of invocation
-        places: dict[int | str, int] = {}  # process -> where its open invocation is in `found`
+        """Return the operations in order of invocation, omitting those that definitely failed."""
+        found: dict[int, Operation] = {}  # by position of the invocation
+        places: dict[int | str, int] = {}  # the position of each process's open invocation
         for place, event in enumerate(self.events):
             if event.process == NEMESIS:
                 continue
@@ -198,15 +215,24 @@ class History:
 
 
 def read(path: str | Path) -> History:
-    """The history in a file. Raises HistoryError, which names the line; OSError."""
+    """Read a history from a file.
+
+    Raises:
+        HistoryError: If the file is not a valid history. The message names the line.
+        OSError: If the file cannot be read.
+    """
     return parse(Path(path).read_bytes())
 
 
 def parse(data: bytes) -> History:
-    """The history in the bytes of a file. Raises HistoryError, which names the line."""
+    """Parse the contents of a history file.
+
+    Raises:
+        HistoryError: If the data is not a valid history. The message names the line.
+    """
     lines = data.split(b"\n")
     if not _is_whole(lines[-1]):
-        lines.pop()  # cut short, or empty: after the end of the last line
+        lines.pop()  # a truncated line, or the empty text after the final newline
     if not lines:
         raise HistoryError(f'the file is empty; the first line of a history is {{"format": "{FORMAT}"}}', line=1)
     facts = _header(lines[0])
@@ -220,10 +246,12 @@ def parse(data: bytes) -> History:
 
 
 def join(*histories: History) -> History:
-    """One history of what several recorders saw at the same time, by the clock of one machine.
+    """Merge histories that were recorded concurrently on one machine, ordered by time.
 
-    The processes in each must be its own. Of what happened in the same nanosecond invocations count as earlier, so that
-    the operations overlap. Raises HistoryError.
+    If events have the same timestamp, invocations come first, so that the operations overlap.
+
+    Raises:
+        HistoryError: If a process number appears in more than one history.
     """
     seen: set[int | str] = set()
     facts: dict[str, Any] = {}
@@ -238,16 +266,21 @@ def join(*histories: History) -> History:
 
 
 def header(facts: Mapping[str, Any]) -> str:
-    """The first line of a file, without its end. Raises HistoryError when the facts have a `format`."""
+    """Return the first line of a history file, without a newline.
+
+    Raises:
+        HistoryError: If `facts` has the key "format".
+    """
     if "format" in facts:
         raise HistoryError(f"the format is {FORMAT}: it is not a fact to be given")
     return json.dumps({"format": FORMAT, **facts})
 
 
 def frozen(value: Any) -> Any:
-    """The value as checkers see it, hashable: as JSON has it, lists as tuples, objects as sorted pairs.
+    """Convert a value to the hashable, JSON-compatible form that checkers use.
 
-    What JSON has no form for becomes its `repr`. Floats that are no numbers do, too.
+    Lists become tuples, and dicts become sorted tuples of pairs. NaN, infinities and other values that JSON cannot
+    represent become their `repr`.
     """
     if value is None or value is UNSTATED or isinstance(value, str | int):
         return value
@@ -261,7 +294,7 @@ def frozen(value: Any) -> Any:
 
 
 class OpenCalls:
-    """The call that each process of a history has open. Refuses events that cannot follow on those before."""
+    """Tracks the open operation of each process in a history, and rejects events that are out of order."""
 
     def __init__(self) -> None:
         self._time = 0
@@ -269,7 +302,11 @@ class OpenCalls:
         self._ended: set[int | str] = set()
 
     def take(self, event: Event) -> None:
-        """Follow one event more. Raises HistoryError."""
+        """Validate and record the next event.
+
+        Raises:
+            HistoryError: If the event is inconsistent with the earlier events.
+        """
         if event.time < self._time:
             raise HistoryError(f"time goes back from {self._time} to {event.time}")
         self._time = event.time
@@ -299,7 +336,7 @@ class OpenCalls:
 
 
 def _is_whole(line: bytes) -> bool:
-    """Whether the last line of a file, which has no end, is a line all the same."""
+    """Return whether a final line without a newline is nevertheless a complete JSON object."""
     try:
         _object(line)
     except ValueError:

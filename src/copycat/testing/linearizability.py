@@ -1,22 +1,25 @@
-"""Is a history linearizable? Could each operation have taken effect at one moment between its invocation and its end?
+"""A linearizability checker for recorded histories.
+
+A history is linearizable if each operation could have taken effect at one instant between its invocation and its
+completion.
 
     verdict = check(read("run.jsonl"), MapModel())
     assert verdict, verdict.explanation
 
-The search orders the operations one by one. The next one must have been invoked before the first end among those not
-ordered yet. The search tries each that the model allows, and takes it back when nothing can follow. It is short because
-it remembers which operations were ordered, as the bits of an integer, and the resulting state. Reaching the same again
-in another order would fail again.
+A depth-first search orders the operations one at a time. The next operation must have been invoked before the earliest
+completion among the remaining operations. The search tries each candidate that the model allows, and backtracks at a
+dead end. It memoizes the set of ordered operations, as a bitmask, together with the resulting state, because reaching
+the same pair in another order would fail again.
 
-Parts that do not affect each other, such as the keys of a map, are checked separately, which is as good and much
-shorter. Operations with an unknown outcome are expensive, because they stay possible to the end. Those that only read
-are left out. The others are tried only when nothing else fits; of several equal ones only the first; and never if the
-same state was reached with fewer of them.
+Independent parts, such as the keys of a map, are checked separately, which is equivalent and much faster. Operations
+with an unknown outcome are expensive, because they remain candidates until the end. They are dropped if they only read.
+Otherwise they are tried last, only the first of several equal ones is tried, and they are skipped if the same state was
+reached with a subset of them.
 
-The problem is hard, so a search can still take too long. So its steps are limited, and after that the verdict is
-UNKNOWN, which does not pass.
+The problem is hard in general, so the number of search steps is limited. If the limit is reached, the verdict is
+UNKNOWN, which does not count as a pass.
 
-Source: Wing & Gong 1993 (the search); Lowe 2017 (what to remember); Horn & Kroening 2015 (parts).
+Source: Wing & Gong 1993 (the search); Lowe 2017 (memoization); Horn & Kroening 2015 (partitioning).
 """
 
 import enum
@@ -28,8 +31,8 @@ from copycat.testing.history import UNSTATED, History, HistoryError, Operation
 
 S = TypeVar("S", bound=Hashable)
 
-STEPS_MAX: Final = 1_000_000  # a second or two, and at most some hundreds of megabytes to remember
-SHOWN_MAX: Final = 5  # operations of the order that an explanation shows
+STEPS_MAX: Final = 1_000_000  # takes a second or two, and at most a few hundred megabytes
+SHOWN_MAX: Final = 5  # in an explanation
 
 
 class _Answer(enum.Enum):
@@ -37,11 +40,11 @@ class _Answer(enum.Enum):
 
 
 IMPOSSIBLE: Final = _Answer.IMPOSSIBLE
-"""What `Model.step` says of an operation that cannot come next with the result it had."""
+"""The value that `Model.step` returns if an operation cannot produce its recorded result in the given state."""
 
 Impossible: TypeAlias = Literal[_Answer.IMPOSSIBLE]
 
-Line: TypeAlias = "tuple[int, Line] | None"  # what is in order, from the last back to the first
+Line: TypeAlias = "tuple[int, Line] | None"  # a linked list of the ordered operations, last first
 
 
 class Whole(enum.Enum):
@@ -51,22 +54,21 @@ class Whole(enum.Enum):
 
 
 WHOLE: Final = Whole.WHOLE
-"""The partition of an operation that concerns all keys: with one in a history, its resource is checked in one piece."""
+"""The partition key of an operation that affects all keys. A resource with such an operation is checked unsplit."""
 
 
 class Model(Generic[S]):
-    """A model of a resource: what it does when one operation comes after another. Subclass, with `initial` and `apply`.
+    """The sequential specification of a resource. Subclass it, and implement `initial` and `apply`.
 
-    S: the state: immutable and hashable, and small, because many are kept.
-
-    What an operation does depends on its `f`, `key`, `argument` and `result`, and on nothing else.
+    The state type `S` must be immutable and hashable. It should be small, because the search stores many states. An
+    operation's effect may depend only on its `f`, `key`, `argument` and `result`.
 
     Attributes:
-        reads: the operations that never change the state.
-        early: those after which all is possible that was before, and those after which nothing is that was not. With
-            them a search needs to try less.
-        late: those after which all is possible that was before, and those after which nothing is that was not. With
-            them a search needs to try less.
+        reads: The names of the operations that never change the state.
+        early: The names of the operations that never make another operation impossible. The search orders them as early
+            as it can, which prunes it.
+        late: The names of the operations that never make another operation possible. The search orders them as late as
+            it can, which prunes it.
     """
 
     reads: ClassVar[frozenset[str]] = frozenset()
@@ -74,38 +76,45 @@ class Model(Generic[S]):
     late: ClassVar[frozenset[str]] = frozenset()
 
     def initial(self) -> S:
-        """The state before the first operation."""
+        """Return the state before the first operation."""
         raise NotImplementedError
 
     def apply(self, state: S, operation: Operation) -> tuple[Any, S]:
-        """The result the operation must have, and the state it leaves. Raises HistoryError if there is none such."""
+        """Return the result that `operation` must have in `state`, and the next state.
+
+        Raises:
+            HistoryError: If the model does not support the operation.
+        """
         raise NotImplementedError
 
     def step(self, state: S, operation: Operation) -> S | Impossible:
-        """The state after the operation with the result it had, or IMPOSSIBLE. Override where results are chosen."""
+        """Return the state after `operation`, or IMPOSSIBLE if its recorded result is wrong in `state`.
+
+        Override this method if an operation can have more than one valid result.
+        """
         result, after = self.apply(state, operation)
         return after if operation.result is UNSTATED or operation.result == result else IMPOSSIBLE
 
     def partition(self, operation: Operation) -> Hashable:
-        """Return which part of its resource the operation concerns, or WHOLE; no other part may matter to it."""
+        """Return the key of the independent part of the resource that `operation` uses, or WHOLE for all parts."""
         return operation.key
 
     def expected(self, state: S, operation: Operation) -> str:
-        """Explain what would have been possible instead, in words that continue the sentence after the operation."""
+        """Return a phrase for failure reports that explains which result `operation` should have had in `state`."""
         result, _ = self.apply(state, operation)
         return f"it would have to answer {result!r}"
 
     def describe(self, state: S) -> str:
-        """The state in words, for explanations."""
+        """Return a description of `state` for failure reports."""
         return repr(state)
 
     def stranger(self, operation: Operation) -> HistoryError:
-        """Make the error that `apply` raises for an operation it does not know."""
+        """Create the error that `apply` raises for an unsupported operation."""
         return HistoryError(f"{type(self).__name__} knows no operation {operation.f!r}")
 
 
 class Conclusion(enum.Enum):
-    """The conclusion of a check."""
+    """The outcome of a linearizability check."""
 
     LINEARIZABLE = "linearizable"
     NOT_LINEARIZABLE = "not linearizable"
@@ -114,14 +123,17 @@ class Conclusion(enum.Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Failure(Generic[S]):
-    """A failure: the place where one part of a history cannot go on.
+    """A counterexample: the point at which one part of a history cannot be linearized any further.
 
     Attributes:
-        part: what the operations have in common: the resource, and the key or WHOLE.
-        order: the order that gets furthest. None has both `stuck[0]` and what had ended before that did.
-        state: what it leaves.
-        stuck: what cannot be next, by its end, with `reasons`.
-        total: how many operations there are.
+        part: The resource, and the key or WHOLE.
+        order: The valid order that gets furthest. No valid order contains both `stuck[0]` and all operations that
+            completed before it.
+        state: The model's state after `order`.
+        stuck: The candidates that cannot come next, in order of completion.
+        total: The number of operations in this part.
+        reasons: For each operation in `stuck`, the reason why it cannot come next.
+        described: The model's description of `state`.
     """
 
     part: tuple[str, Hashable]
@@ -146,12 +158,14 @@ class Failure(Generic[S]):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Verdict:
-    """The verdict of `check`. True only when the history is linearizable.
+    """The result of `check`, which is truthy only if the history is linearizable.
 
     Attributes:
-        operations: how many were checked, in how many `parts`, with how many `steps`. See that they are not too few.
-        failures: of the parts that are not linearizable.
-        undecided: parts for which the steps did not suffice.
+        operations: The number of operations checked. Verify that it is not suspiciously small.
+        parts: The number of independent parts of the history.
+        steps: The total number of search steps.
+        failures: A counterexample for each part that is not linearizable.
+        undecided: The parts whose search reached the step limit.
     """
 
     conclusion: Conclusion
@@ -166,7 +180,7 @@ class Verdict:
 
     @property
     def explanation(self) -> str:
-        """The reasons, in words."""
+        """A human-readable explanation of the verdict."""
         lines = [str(each) for each in self.failures]
         lines += [f"{_name(each)}: undecided, because the steps have run out" for each in self.undecided]
         if not lines:
@@ -175,12 +189,13 @@ class Verdict:
 
 
 def check(history: History | Iterable[Operation], model: Model[S], *, steps_max: int = STEPS_MAX) -> Verdict:
-    """Whether the operations of a history are linearizable by the model.
-
-    Raises HistoryError for operations the model does not know.
+    """Check whether a history is linearizable with respect to `model`.
 
     Args:
-        steps_max: how many times, for each part, an operation may be tried as the next.
+        steps_max: The maximum number of candidate operations to try, for each part of the history.
+
+    Raises:
+        HistoryError: If the history contains an operation that the model does not support.
     """
     operations = history.operations() if isinstance(history, History) else sorted(history, key=lambda each: each.begun)
     wanted = [each for each in operations if each.ended is not None or each.f not in model.reads | model.late]
@@ -210,7 +225,7 @@ def check(history: History | Iterable[Operation], model: Model[S], *, steps_max:
 
 
 def _parts(operations: list[Operation], model: Model[S]) -> dict[tuple[str, Hashable], list[Operation]]:
-    """The operations by what they concern, each in the order of invocation."""
+    """Group the operations by resource and partition key, preserving their order."""
     keys = [model.partition(each) for each in operations]
     undivided = {each.resource for each, key in zip(operations, keys, strict=True) if key is WHOLE}
     parts: dict[tuple[str, Hashable], list[Operation]] = {}
@@ -221,11 +236,11 @@ def _parts(operations: list[Operation], model: Model[S]) -> dict[tuple[str, Hash
 
 
 class _Search(Generic[S]):
-    """The search for an order of `operations`, which are sorted by invocation.
+    """A depth-first search for a linearization of `operations`, which must be sorted by invocation.
 
-    Operations that have an end are numbered, and linked in a list from which those in order are taken. `low` and `mask`
-    say which those are: all below `low`, and those with a bit in `mask`, counted from there. Operations whose outcome
-    is unknown have bits of their own, in `extra`.
+    Completed operations are numbered, and those not yet ordered form a doubly linked list. The ordered operations are
+    those below `low`, plus those with a bit in `mask`, which counts from `low`. Operations with an unknown outcome have
+    their own bitmask, `extra`.
     """
 
     def __init__(self, operations: list[Operation], model: Model[S], steps_max: int) -> None:
@@ -238,14 +253,14 @@ class _Search(Generic[S]):
         self._unknown = [each for each in operations if each.ended is None]
         self._twins = _twins(self._unknown)
         count = len(self._known)
-        # The list of what is not in order, between two ends that are no operation: number `count`, at either end.
+        # The circular linked list of unordered operations. Its sentinel node has the number `count`.
         self._after = [*range(1, count + 1), 0]
         self._before = [count, *range(count)]
-        self._furthest = (-1, -1)  # the end that no order got past, and how many operations it has
+        self._furthest = (-1, -1)  # the completion that blocked the best order, and that order's length
         self._dead_end: tuple[S, Line, list[int]]
 
     def run(self) -> Conclusion:
-        """Search. Afterwards `steps` says how long it took."""
+        """Run the search, and count its steps in `steps`."""
         step = self._model.step
         known = self._known
         unknown = self._unknown
@@ -256,7 +271,7 @@ class _Search(Generic[S]):
         extra = 0
         seen: dict[tuple[int, int, S], list[int]] = {(low, mask, state): [extra]}
         line: Line = None
-        back: list[tuple[int, S, int, int, int, Line, Iterator[int]]] = []  # to take moves back by
+        back: list[tuple[int, S, int, int, int, Line, Iterator[int]]] = []  # the backtracking stack
         moves = iter(self._moves(extra))
         while left:
             for move in moves:
@@ -268,7 +283,7 @@ class _Search(Generic[S]):
                     continue
                 if move < count:
                     bits = mask | 1 << (move - low)
-                    done = (~bits & (bits + 1)).bit_length() - 1  # ones from the lowest bit on
+                    done = (~bits & (bits + 1)).bit_length() - 1  # the number of trailing one bits
                     place = (low + done, bits >> done, after)
                     used = extra
                 else:
@@ -279,7 +294,7 @@ class _Search(Generic[S]):
                     continue
                 before.append(used)
                 if self._operation(move).f in self._safe:
-                    moves = iter(())  # if there is an order, there is one that goes on like this
+                    moves = iter(())  # if any valid order exists, one continues with this move
                 back.append((move, state, low, mask, extra, line, moves))
                 (low, mask, state), extra, line = place, used, (move, line)
                 if move < count:
@@ -298,8 +313,10 @@ class _Search(Generic[S]):
         return Conclusion.LINEARIZABLE
 
     def _moves(self, extra: int) -> list[int]:
-        """Return what may come next: what was invoked before the first end of what is not in order. The unknown come
-        last."""
+        """Return the candidates for the next operation, with those of unknown outcome last.
+
+        A candidate must have been invoked before the earliest completion among the unordered operations.
+        """
         known = self._known
         moves = []
         end = None
@@ -328,7 +345,7 @@ class _Search(Generic[S]):
         self._after[self._before[move]] = self._before[self._after[move]] = move
 
     def _note(self, state: S, extra: int, line: Line, length: int) -> None:
-        """Remember the dead end that got furthest: past the most ends, and there with the most operations."""
+        """Record this dead end if it is the furthest so far, by completions passed and then by length."""
         moves = self._moves(extra)
         end = min(self._ends[move] for move in moves if move < len(self._known))
         if (end, length) > self._furthest:
@@ -340,13 +357,13 @@ class _Search(Generic[S]):
         return self._known[move] if move < count else self._unknown[move - count]
 
     def failure(self, part: tuple[str, Hashable]) -> Failure[S]:
-        """Explain why there is no order, after `run` found none."""
+        """Build the counterexample after `run` has found no valid order."""
         state, line, moves = self._dead_end
         order = []
         while line is not None:
             move, line = line
             order.append(self._operation(move))
-        # Any that were possible would have led further. What is left of those is an unknown one that changes nothing.
+        # A possible candidate would have extended the order, unless its outcome is unknown and it changes nothing.
         stuck = [each for each in map(self._operation, moves) if self._model.step(state, each) is IMPOSSIBLE]
         stuck.sort(key=lambda each: (each.ended is None, each.ended))
         return Failure(
@@ -361,7 +378,10 @@ class _Search(Generic[S]):
 
 
 def _twins(operations: list[Operation]) -> list[int | None]:
-    """Find for each operation the last one before that is the same: which could always take its place."""
+    """Return, for each operation, the index of the nearest earlier identical operation, or None.
+
+    The earlier operation can always be used in place of the later one.
+    """
     last: dict[Hashable, int] = {}
     twins = []
     for number, each in enumerate(operations):
@@ -372,6 +392,5 @@ def _twins(operations: list[Operation]) -> list[int | None]:
 
 
 def _name(part: tuple[str, Hashable]) -> str:
-    """The resource and the key, as far as there are."""
     resource, key = part
     return " ".join(each for each in (resource, "" if key in (None, WHOLE) else repr(key)) if each) or "the history"

@@ -1,4 +1,4 @@
-"""The event loop in virtual time, for programs: `copycat.testing.simulator.loop` by its documented name."""
+"""The public import path of the virtual-time event loop in `copycat.testing.simulator.loop`."""
 
 from copycat.testing.simulator.loop import Host, VirtualLoop, VirtualLoopError
 

@@ -1,7 +1,7 @@
-"""Models of the shipped resources for `copycat.testing.linearizability.check`: how each operation changes the state.
+"""Sequential models of the built-in resources, for `copycat.testing.linearizability.check`.
 
-If the history leaves a result open, any result fits. A `put` recorded without its answer is checked as a write. Values
-are compared with `==`, so those that differ only in type (True, 1, 1.0) are equal here.
+If the history does not state an operation's result, any result is accepted. For example, a `put` that is recorded
+without its result is checked as a plain write. Values are compared with `==`, so True, 1 and 1.0 count as equal.
 """
 
 from collections.abc import Hashable
@@ -14,12 +14,15 @@ MapState = frozenset[tuple[Hashable, Any]]
 
 
 class MapModel(Model[MapState]):
-    """A map whose values are never None, as DistributedMap. `key` is the key, and `value` of an invocation:
+    """A model of DistributedMap, whose values are never None.
 
-    `put`, `put_if_absent`, `replace`: the new value. `remove_value`: the value to remove. `replace_value`, or `cas`: a
-    list of the old and the new. `contains_value`: the value. Of the others: nothing.
+    An event's `key` is the map key. The `value` of an invocation is:
 
-    Each key is checked by itself, unless the history has `clear`, `size`, `is_empty` or `contains_value`.
+    - For `put`, `put_if_absent` and `replace`, the new value.
+    - For `remove_value` and `contains_value`, the value to remove or find.
+    - For `replace_value` and its alias `cas`, a list of the old and the new value.
+
+    Each key is checked separately, unless the history contains `clear`, `size`, `is_empty` or `contains_value`.
     """
 
     reads = frozenset({"get", "contains_key", "contains_value", "size", "is_empty"})
@@ -70,7 +73,7 @@ class MapModel(Model[MapState]):
 
 
 def _pair(operation: Operation) -> tuple[Any, Any]:
-    """The two arguments of a compare-and-set."""
+    """Return the two arguments of an operation such as compare-and-set."""
     match operation.argument:
         case (old, new):
             return old, new
@@ -78,16 +81,17 @@ def _pair(operation: Operation) -> tuple[Any, Any]:
 
 
 def _with(state: MapState, key: Hashable, previous: Any, value: Any) -> MapState:
-    """The map with this value at `key` instead of `previous`; None stands for no entry."""
+    """Return the map with `value` instead of `previous` at `key`. None stands for a missing entry."""
     if previous is not None:
         state -= {(key, previous)}
     return state if value is None else state | {(key, value)}
 
 
 class ValueModel(Model[Any]):
-    """One value, None at first, with operations `get`, `set` (value), `get_and_set` (value) and `compare_and_set`, or
-    `cas` (a list of the expected and the new value); `write` and `read` are `set` and `get`. Each `key` is one of its
-    own, if there are any.
+    """A model of a single register, which is None by default.
+
+    The operations are `get` (or `read`), `set` (or `write`), `get_and_set`, and `compare_and_set` (or `cas`), whose
+    value is a list of the expected and the new value. If operations have keys, each key is a separate register.
     """
 
     reads = frozenset({"get", "read"})
@@ -113,8 +117,10 @@ class ValueModel(Model[Any]):
 
 
 class CounterModel(Model[int]):
-    """A number, 0 at first: `get`, `set` (value); `add` (value), `increment` and `decrement`, which answer the new
-    number; `get_and_add` (value), which answers the old.
+    """A model of a counter that starts at 0.
+
+    The operations are `get`, `set`, `add`, `increment`, `decrement` and `get_and_add`. `add`, `increment` and
+    `decrement` return the new number, and `get_and_add` returns the old number.
     """
 
     reads = frozenset({"get"})
@@ -140,8 +146,10 @@ class CounterModel(Model[int]):
 
 
 class SetModel(Model[frozenset[Hashable]]):
-    """A set: `add`, `remove` (whether that changed it) and `contains` with the element as value; `size`, `is_empty`,
-    `clear`. Each element is checked by itself, unless the history has one of the last three.
+    """A model of a set.
+
+    `add`, `remove` and `contains` take the element as their value. `add` and `remove` return whether the set changed.
+    Each element is checked separately, unless the history contains `size`, `is_empty` or `clear`.
     """
 
     reads = frozenset({"contains", "size", "is_empty"})
@@ -176,18 +184,22 @@ class SetModel(Model[frozenset[Hashable]]):
 FREE: Final = 0
 MAYBE: Final = -1
 
-LockState = tuple[int, int]  # the token of the holder, FREE, or MAYBE; and the last token known
+LockState = tuple[int, int]  # the holder's fencing token, FREE or MAYBE_HELD, and the last known token
 
 
 class LockModel(Model[LockState]):
-    """A lock whose grants have tokens that only grow, as DistributedLock. An election is one: its epochs are tokens.
+    """A model of DistributedLock, whose fencing tokens increase with every grant.
 
-    `lock`, `try_lock`: the result is the token; of `try_lock` None when it is held. `unlock` of a token: the result is
-    whether that held it, or None, which is yes. `is_locked`: whether anybody holds it.
-    `lost` of a token: the hold ended by itself, with its session; it has no result. Record it from when that became
-    possible to when it is certain; for a holder that was killed record the invocation only.
+    It also models a leader election, with epochs as tokens. The operations are:
 
-    A grant that no client knows of may have ended with its session, unseen: from there on the lock may be free or not.
+    - `lock` and `try_lock` return the token. `try_lock` returns None if the lock is held.
+    - `unlock` takes a token, and returns whether that token held the lock. None counts as true.
+    - `is_locked` returns whether the lock is held.
+    - `lost` takes a token whose hold ended with its session, and has no result. Record its invocation when the loss
+      becomes possible, and its completion when the loss is certain. For a killed holder, record only the invocation.
+
+    A grant that no client observed may have ended silently with its session. After such a grant, the lock may be either
+    held or free.
     """
 
     reads = frozenset({"is_locked"})
@@ -208,7 +220,7 @@ class LockModel(Model[LockState]):
                 return IMPOSSIBLE if holder == FREE else state
             case "lock" | "try_lock":
                 if holder > FREE:
-                    # Whether a `try_lock` without an answer was granted is open as well.
+                    # A `try_lock` with an unknown result may simply have been refused.
                     return state if operation.f == "try_lock" and result is UNSTATED else IMPOSSIBLE
                 if result is UNSTATED:
                     return MAYBE, last
@@ -243,14 +255,15 @@ class LockModel(Model[LockState]):
         return "the lock is free" if holder == FREE else f"the lock is held by token {holder}"
 
 
-SemaphoreState = tuple[frozenset[tuple[int, int]], int]  # token and permits of each who holds; and the last token known
+SemaphoreState = tuple[frozenset[tuple[int, int]], int]  # each holder's token and permits, and the last known token
 
 
 class SemaphoreModel(Model[SemaphoreState]):
-    """Permits whose grants have tokens that only grow, as DistributedSemaphore and DistributedReadWriteLock.
+    """A model of DistributedSemaphore and DistributedReadWriteLock, with increasing fencing tokens.
 
-    `lock` of a list of permits and limit: the result is the token. `unlock` and `lost` of a token are as in LockModel.
-    A grant that no client knows of may have ended with its session, unseen: it is in no client's way.
+    `lock` takes a list of the permit count and the limit, and returns the token. `unlock` and `lost` are as in
+    LockModel. A grant that no client observed may have ended silently with its session, so it never blocks another
+    grant.
     """
 
     def initial(self) -> SemaphoreState:
@@ -291,17 +304,23 @@ class SemaphoreModel(Model[SemaphoreState]):
 
 
 Taken = frozenset[tuple[int, Hashable]]  # token and item
-QueueState = tuple[frozenset[Hashable], Taken, int]  # what waits, what is held, and the last token known
+QueueState = tuple[frozenset[Hashable], Taken, int]  # waiting items, held items, and the last known token
 
 
 class QueueModel(Model[QueueState]):
-    """A queue whose items are all different, as DistributedQueue, in whatever order they are taken.
+    """A model of DistributedQueue with unique items, which may be taken in any order.
 
-    `put` of an item. `take`: the result is a list of token and item. `done` and `back` of a token, which takes the item
-    away or returns it: the result is whether that held it, or None, which is yes. `hand_on` of a list of a token and a
-    list of items: `done` and `put` in one step. `lost` of a token is as in LockModel: the item came back by itself.
+    The operations are:
 
-    A `take` that no client knows of is as none: the item has come back, or does with its session.
+    - `put` takes an item.
+    - `take` returns a list of a token and an item.
+    - `done` removes a token's item, and `back` requeues it. Both return whether the token held an item. None counts as
+      true.
+    - `hand_on` takes a list of a token and a list of items, and performs `done` and `put` atomically.
+    - `lost` is as in LockModel, and means that the item was requeued automatically.
+
+    A `take` whose result no client observed is ignored, because its item is requeued when the session ends, if not
+    earlier.
     """
 
     def initial(self) -> QueueState:
@@ -353,13 +372,18 @@ EtcdState = tuple[int, frozenset[StoredRecord]]
 
 
 class EtcdModel(Model[EtcdState]):
-    """A store as etcd keeps it, where each change is one revision more than the one before.
+    """A model of an etcd key-value store, in which each change increments the revision.
 
-    `get` answers a list of the revision and all records: each a list of key, value, the revision at which it was put,
-    and lease; sorted. `put` of a list of value and lease; `cas` of a list of the revision at which the key was put (0:
-    it is not there), value and lease; `remove`; `clear`, of all keys from this one on: each answers a list of the
-    revision then, and whether that changed anything. `lapse` of a lease: its keys went with it. Record it from when the
-    lease began.
+    The operations are:
+
+    - `get` returns a list of the revision and the sorted records. Each record is a list of key, value, modification
+      revision and lease.
+    - `put` takes a list of the value and the lease.
+    - `cas` takes a list of the expected modification revision (0 if the key must be absent), the value and the lease.
+    - `remove` deletes the key, and `clear` deletes all keys from the given key on.
+    - `lapse` takes a lease whose keys were deleted when it ended. Record its invocation when the lease is granted.
+
+    Each write returns a list of the resulting revision and whether anything changed.
     """
 
     reads = frozenset({"get"})
@@ -396,10 +420,10 @@ class EtcdModel(Model[EtcdState]):
 
 
 class GroupModel(Model[frozenset[Hashable]]):
-    """A DistributedGroup in which each process has a unique info.
+    """A model of DistributedGroup, in which each process has a unique info value.
 
-    `join` and `leave` of what one says. `members`: the result is a list of what all say who are there. Who has lost its
-    session is away for a while, so some may be missing; but none is there that has yet to join, or has left.
+    `join` and `leave` take the info. `members` returns the infos of the current members. A member that lost its session
+    is temporarily absent, so the result may omit members. It never includes a process that has not joined or has left.
     """
 
     reads = frozenset({"members"})

@@ -1,7 +1,7 @@
-"""A cluster of `copycat server` processes on this host, for tests and commands.
+"""A cluster of `copycat server` processes on this host, for tests and CLI commands.
 
-The servers read from a pipe to which this process never writes. When this process ends, in whatever way, their stdin
-ends, and they close.
+Each server's stdin is a pipe to which this process never writes. When this process exits for any reason, the servers
+see end-of-file and shut down.
 """
 
 import asyncio
@@ -23,27 +23,30 @@ from copycat.raft.inquiry import Answers, ask_all, summary
 from copycat.raft.protocol.members import Member
 
 LOOPBACK = "127.0.0.1"
-PREFIX = "COPYCAT_"  # of the settings of commands in the environment
+PREFIX = "COPYCAT_"
 PORTS = range(20_000, 32_000)
-"""Below what systems hand out to outgoing connections (Linux from 32,768, macOS from 49,152): while a server is down,
-nothing else may be given its port."""
+"""The ports that test servers may use.
+
+They are below the ephemeral ports (from 32,768 on Linux and 49,152 on macOS), so that no outgoing connection takes the
+port of a server that is down.
+"""
 PORTS_EACH = 200
-"""So many of them are for one process, which gives them out in turn."""
+"""The number of ports that each process reserves, and hands out round-robin."""
 
 POLL_S = 0.05
 PATIENCE_S = 30.0
-ANSWER_S = 1.0  # a server that takes longer to tell its status counts as silent
+ANSWER_S = 1.0  # a server that takes longer to report its status counts as unreachable
 LOG_BYTES_SHOWN = 2000
 
 
 class ClusterError(CopycatError):
-    """The servers did not do what was waited for."""
+    """The local servers could not be started, exited unexpectedly, or did not reach the expected state in time."""
 
 
 class LocalCluster:
-    """Servers "a", "b", "c" …, each with a directory of its own and a log file under `directory`."""
+    """Server processes named "a", "b", "c" …, each with a data directory and a log file under `directory`."""
 
-    _popen: Callable[..., "subprocess.Popen[bytes]"] = subprocess.Popen  # how a process is started
+    _popen: Callable[..., "subprocess.Popen[bytes]"] = subprocess.Popen
     _patience_s = PATIENCE_S
     _answer_s = ANSWER_S
 
@@ -55,7 +58,7 @@ class LocalCluster:
 
     @property
     def addresses(self) -> str:
-        """The member list, as text."""
+        """The comma-separated member list, as `--members` accepts it."""
         return ",".join(map(str, self.members.values()))
 
     def process_id(self, name: str) -> int:
@@ -64,24 +67,24 @@ class LocalCluster:
 
     @property
     def started(self) -> list[str]:
-        """The members whose servers were started, and not killed since."""
+        """The names of the servers that were started and have not been killed since."""
         return [name for name in self.members if name in self._processes]
 
     # -- starting and ending -----------------------------------------------------------------------------------------
 
     def start(self, names: Iterable[str] | None = None) -> None:
-        """Start these servers, None for all; returns at once."""
+        """Start the named servers, by default all, without waiting for them to be ready."""
         for name in names if names is not None else self.members:
             self._processes[name] = self._spawn(name)
 
     def command(self, name: str) -> list[str]:
-        """Return the command that starts a server: the interpreter and its arguments."""
+        """Return the command line that starts the named server."""
         settings = {"--id": name, "--members": self.addresses, "--data": str(self.directory / name)}
         command = [sys.executable, "-m", "copycat", "server", "--until-eof", "--log-level", "info"]
         return [*command, *(word for pair in settings.items() for word in pair)]
 
     def environment(self, name: str) -> dict[str, str]:
-        """Return what a server finds in its environment."""
+        """Return the environment variables for the named server."""
         return clean_environment()
 
     def _spawn(self, name: str) -> "subprocess.Popen[bytes]":
@@ -92,11 +95,11 @@ class LocalCluster:
                 stdout=log,
                 stderr=log,
                 env=self.environment(name),
-                start_new_session=True,  # Ctrl-C is for the process that started them
+                start_new_session=True,  # so that Ctrl-C reaches only the parent process
             )
 
     def kill(self, names: Iterable[str] | None = None) -> None:
-        """`kill -9` these servers, None for all that run; returns when they have ended."""
+        """Send SIGKILL to the named servers, by default all, and wait for them to exit."""
         processes = [self._processes.pop(name) for name in list(names if names is not None else self._processes)]
         for process in processes:
             process.send_signal(signal.SIGKILL)
@@ -106,17 +109,21 @@ class LocalCluster:
                 process.stdin.close()
 
     def log_file(self, name: str) -> Path:
-        """Return the file to which a server's output goes."""
+        """Return the path of the file that receives a server's stdout and stderr."""
         return self.directory / f"{name}.log"
 
     # -- waiting -----------------------------------------------------------------------------------------------------
 
     async def answers(self) -> Answers:
-        """Ask every server about itself."""
+        """Request the status of every server."""
         return await ask_all(list(self.members.values()), timeout=self._answer_s)
 
     async def wait_for_leader(self, names: Iterable[str] | None = None) -> dict[str, Any]:
-        """Wait until these servers, None for all, follow one leader; returns the summary. Raises ClusterError."""
+        """Wait until the named servers, by default all, agree on a leader, and return the cluster's status summary.
+
+        Raises:
+            ClusterError: If the wait times out, or a server exits.
+        """
         wanted = list(names if names is not None else self.members)
 
         async def settled() -> dict[str, Any] | None:
@@ -127,8 +134,11 @@ class LocalCluster:
         return await self.wait_until(settled, f"{', '.join(wanted)} to follow a leader")
 
     async def wait_until(self, probe: Callable[[], Awaitable[dict[str, Any] | None]], what: str) -> dict[str, Any]:
-        """Ask `probe` again and again until it gives something. Raises ClusterError when that takes too long, or a
-        server has ended by itself."""
+        """Poll `probe` until it returns a value other than None, and return that value.
+
+        Raises:
+            ClusterError: If the wait times out, or a server exits.
+        """
         try:
             async with asyncio.timeout(self._patience_s):
                 while (found := await probe()) is None:
@@ -147,7 +157,7 @@ class LocalCluster:
             raise ClusterError(f"servers ended by themselves: {statuses}{self._logs(ended)}")
 
     def _logs(self, names: Iterable[str]) -> str:
-        """The ends of these servers' logs, for an error message."""
+        """Return the last lines of the named servers' logs, for an error message."""
         logs = ""
         for name in names:
             text = self.log_file(name).read_bytes()[-LOG_BYTES_SHOWN:].decode(errors="replace").strip()
@@ -156,24 +166,30 @@ class LocalCluster:
 
 
 def clean_environment() -> dict[str, str]:
-    """This process's environment without settings of `copycat`, which are not meant for what it starts."""
+    """Return this process's environment without the `COPYCAT_` variables, which child processes must not inherit."""
     return {name: value for name, value in os.environ.items() if not name.startswith(PREFIX)}
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports of the loopback interface that are free now. No other caller is given them while this process lives,
-    and it gives out others first. Raises ClusterError."""
+    """Return `count` loopback ports that are currently free.
+
+    The ports come from a range that this process has reserved. A port is returned again only after the rest of the
+    range has been used.
+
+    Raises:
+        ClusterError: If not enough ports are available.
+    """
     return _own_ports(os.getpid()).take(count)
 
 
 @cache
 def _own_ports(_process_id: int) -> "_OwnPorts":
-    """One for the process: no caller must be given what another got. Not its parent's, after a fork."""
+    """Return this process's reserved port range. It is cached by process id, so a forked child reserves its own."""
     return _OwnPorts()
 
 
 class _OwnPorts:
-    """The share of a process in PORTS: whose it is, the UDP port of the same number as its first says."""
+    """A range within PORTS that one process reserves by binding the range's first port number for UDP."""
 
     def __init__(self) -> None:
         self._claim = socket.socket(type=socket.SOCK_DGRAM)
@@ -184,7 +200,7 @@ class _OwnPorts:
             except OSError:
                 continue
             self._ports = deque(range(first, first + PORTS_EACH))
-            atexit.register(self._claim.close)  # or Python complains of it at its end
+            atexit.register(self._claim.close)  # avoids a ResourceWarning at exit
             return
         self._claim.close()
         raise ClusterError(

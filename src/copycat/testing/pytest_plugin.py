@@ -1,4 +1,4 @@
-"""The plugin `copycat_pytest` by its earlier name, for `pytest -p copycat.testing.pytest_plugin`."""
+"""The former name of the `copycat_pytest` plugin, which keeps `pytest -p copycat.testing.pytest_plugin` working."""
 
 from copycat_pytest import (
     copycat_cluster,

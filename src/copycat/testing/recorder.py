@@ -1,11 +1,11 @@
-"""Recorder: writes down what clients do, while they do it.
+"""Recording of client operations as a history, while they run.
 
     with Recorder("run.jsonl", seed=7) as recorder:
         caller = recorder.caller("users")
         await caller.record("put", lambda: users.put("ann", 41), key="ann", value=41)
 
-It writes an invocation before the call, and its end after the answer has arrived, so an operation takes effect between
-its two lines. How an operation that failed ends depends on what is known of it: see `Caller.record`.
+The invocation is written before the call, and the completion after the result has arrived, so each operation takes
+effect between its two lines. See `Caller.record` for how failed operations are recorded.
 """
 
 import threading
@@ -35,15 +35,16 @@ R = TypeVar("R")
 
 
 class Recorder:
-    """Records what its callers do: in memory, or in the file at `path`, which it replaces. May be used from threads.
+    """A thread-safe recorder of client operations, which writes a history to memory or to a file.
 
     Args:
-        path: None keeps events in memory, for `history`. Each line is handed to the operating system at once, so that
-            it outlives the process.
-        clock: what the times are taken from. Times of several processes of one machine can be compared: see `join`.
-        first: the numbers of the callers are `first`, `first + step` and so on; for several recorders at a time.
-        step: the numbers of the callers are `first`, `first + step` and so on; for several recorders at a time.
-        facts: for the first line, such as `seed=7`.
+        path: The file to create or replace. Each line is flushed to the operating system immediately, so it survives a
+            crash of the process. With None, events are stored in memory, for `history`.
+        clock: The source of timestamps. Timestamps from processes on one machine are comparable; see `join`.
+        first: The first process number to assign.
+        step: The increment between process numbers. Use `first` and `step` to give concurrent recorders disjoint
+            numbers.
+        **facts: Metadata for the header line, such as `seed=7`.
     """
 
     def __init__(
@@ -61,7 +62,7 @@ class Recorder:
         self._facts = facts
         self._open_calls = OpenCalls()
         self._events: list[Event] = []
-        self._lock = threading.Lock()  # the order of times is the order of lines
+        self._lock = threading.Lock()  # keeps the lines in timestamp order
         first_line = header(facts)
         self._file: TextIO | None = None
         if path is not None:
@@ -77,28 +78,35 @@ class Recorder:
         self.close()
 
     def close(self) -> None:
-        """Close the file, if there is one. Idempotent. Nothing can be recorded in it after that."""
+        """Close the file, if any, after which nothing more can be written to it. It is safe to call this twice."""
         if self._file is not None:
             self._file.close()
 
     @property
     def history(self) -> History:
-        """The history of what was recorded so far, in memory; what is in a file, `read` finds. Raises HistoryError with
-        a file."""
+        """The history that has been recorded in memory so far.
+
+        Raises:
+            HistoryError: If the recorder writes to a file. Use `read` instead.
+        """
         if self._file is not None:
             raise HistoryError(f"this history is in the file {self._file.name}; read that")
         return History(tuple(self._events), self._facts)
 
     def caller(self, resource: str = "") -> "Caller":
-        """A caller that does one thing at a time, to the resource at this path unless a call names another."""
+        """Create a Caller, whose operations address the resource path `resource` by default."""
         return Caller(self, resource)
 
     def fault(self, f: str, value: Any = None) -> None:
-        """Write down a fault, or its end: `fault("stop", "a")`."""
+        """Record the start or end of a fault, for example `fault("stop", "a")`."""
         self.take(process=NEMESIS, type=INFO, f=f, value=value)
 
     def take(self, *, value: Any = None, key: Any = None, **facts: Any) -> None:
-        """Write down an event that happens now. Raises HistoryError when it cannot follow on those before."""
+        """Record an event with the current time.
+
+        Raises:
+            HistoryError: If the event is inconsistent with the earlier events.
+        """
         with self._lock:
             time = round(self._clock.monotonic() * 1e9)
             event = Event(time=time, key=frozen(key), value=frozen(value), **facts)
@@ -109,7 +117,7 @@ class Recorder:
                 self._file.write(event.to_json() + "\n")
 
     def new_process(self) -> int:
-        """A number that no process has had."""
+        """Return an unused process number."""
         with self._lock:
             process = self._next
             self._next += self._step
@@ -117,7 +125,10 @@ class Recorder:
 
 
 class Caller:
-    """One process of a history. Made by `Recorder.caller`. It goes on with another number after an unknown outcome."""
+    """Records the operations of one sequential client, which is one process of a history.
+
+    Create it with `Recorder.caller`. After an operation with an unknown outcome, it switches to a new process number.
+    """
 
     def __init__(self, recorder: Recorder, resource: str) -> None:
         self._recorder = recorder
@@ -135,15 +146,18 @@ class Caller:
         resource: str | None = None,
         result: Callable[[R], Any] | None = None,
     ) -> R:
-        """Call `start()` and await what it gives, between the two lines of the operation; returns or raises the same.
+        """Record an invocation, await `start()`, record the completion, and return the result.
 
-        An error ends the operation by its `outcome`: in `fail` when it was not applied, in `ok` without an answer when
-        it was, in `info` when that is unknown, as it is after a cancellation and after errors that have no `outcome`.
-        Raises HistoryError when this caller has an operation open.
+        An exception from `start()` is recorded according to its `outcome`, and then re-raised. It becomes `fail` if the
+        operation was not applied, `ok` without a result if it was applied, and otherwise `info`. Cancellations and
+        errors without an `outcome` also become `info`.
 
         Args:
-            value: what was asked: the argument, or a list of several.
-            result: what to write of the answer; None: all.
+            value: The operation's argument, or a list of several arguments.
+            result: A function that converts the result before it is recorded. With None, it is recorded unchanged.
+
+        Raises:
+            HistoryError: If this caller already has an open operation.
         """
         self.invoke(f, key=key, value=value, resource=resource)
         try:
@@ -156,7 +170,11 @@ class Caller:
         return answer
 
     def invoke(self, f: str, *, key: Any = None, value: Any = None, resource: str | None = None) -> None:
-        """Write down that an operation begins. Raises HistoryError when another is open."""
+        """Record the start of an operation.
+
+        Raises:
+            HistoryError: If this caller already has an open operation.
+        """
         if self._process is None:
             self._process = self._recorder.new_process()
         path = self._resource if resource is None else resource
@@ -165,20 +183,20 @@ class Caller:
         self._open = about
 
     def ok(self, value: Any = UNSTATED, *, index: int | None = None, error: str | None = None) -> None:
-        """Write down that the open operation took effect. `value` is the answer, UNSTATED when it is not known."""
+        """Record that the open operation took effect, with the result `value`, or UNSTATED if that is unknown."""
         self._end(OK, value=value, index=index, error=error)
 
     def fail(self, error: str | None = None) -> None:
-        """Write down that it did not take effect, and never will."""
+        """Record that the open operation did not take effect, and never will."""
         self._end(FAIL, error=error)
 
     def info(self, error: str | None = None) -> None:
-        """Write down that it is not known whether it took effect, or will."""
+        """Record that the outcome of the open operation is unknown."""
         self._end(INFO, error=error)
         self._process = None
 
     def failed(self, error: BaseException) -> None:
-        """Write down how the open operation ended, by the `outcome` of its error."""
+        """Complete the open operation as `fail`, `ok` or `info`, according to the `outcome` of `error`."""
         outcome = getattr(error, "outcome", Outcome.UNKNOWN)
         words = f"{type(error).__name__}: {error}".removesuffix(": ")
         if outcome is Outcome.NOT_APPLIED:

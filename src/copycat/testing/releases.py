@@ -1,4 +1,4 @@
-"""Releases that a member runs, for programs: `copycat.testing.simulator.releases` by its documented name."""
+"""The public import path of `Release`, the simulated software release in `copycat.testing.simulator.releases`."""
 
 from copycat.testing.simulator.releases import Release
 

@@ -1,7 +1,7 @@
-"""Replicas without servers: a log in a list, and the replicated parts of servers, which apply it.
+"""In-memory replicas without servers, which apply a shared log that is stored in a list.
 
-Time stands still until `advance`. All replicas of a log are compared after every block, because a state machine must
-behave the same on all of them.
+Log time moves only when `advance` is called. The replicas' outcomes are compared after every block, because a state
+machine must behave identically on all of them.
 """
 
 from collections.abc import Callable
@@ -23,7 +23,7 @@ SESSION_TIMEOUT_MS = 5_000
 
 @dataclass(slots=True)
 class Block:
-    """A block as the executor reads it."""
+    """A block of the in-memory log, with the fields that the executor reads."""
 
     first_index: int
     count: int
@@ -34,7 +34,7 @@ class Block:
 
 
 class Replica:
-    """One member's replicated half: `machines`, and what drives them."""
+    """The replicated part of one member: its state machines, and the executor that applies the log to them."""
 
     def __init__(self, context: ReplicaContext, machines: Machines) -> None:
         self.context = context
@@ -47,12 +47,16 @@ class Replica:
         )
 
     def session(self, session_id: int) -> ServerSession | None:
-        """The session with this id, if it is open."""
+        """Return the open session with this id, or None."""
         return self.executor.sessions.get(session_id)
 
 
 class ReplicatedLog(Generic[R]):
-    """`count` replicas of one log, kept in `blocks`. `on_published` is called with sessions that have new events."""
+    """An in-memory log, stored in `blocks`, that is applied to `count` replicas.
+
+    Args:
+        on_published: Called with the ids of the sessions that have new events.
+    """
 
     def __init__(
         self,
@@ -74,13 +78,17 @@ class ReplicatedLog(Generic[R]):
         return self.blocks[-1].first_index + self.blocks[-1].count - 1 if self.blocks else 0
 
     def append(self, kind: ItemKind, session: int, sequence: int, ack: int, count: int, blob: bytes) -> Outcome:
-        """One item becomes a block, and every replica applies it. Raises InvariantError when they come out unlike."""
+        """Append a block with one item, apply it on every replica, and return its outcome.
+
+        Raises:
+            InvariantError: If the replicas produce different results or events.
+        """
         body = pack_item(kind, session, sequence, ack, count, blob)
         self.blocks.append(Block(self.index + 1, count, self.time, body))
         outcomes = [replica.executor.apply(self.blocks[-1]) for replica in self.replicas]
         published = [replica.executor.take_published() for replica in self.replicas]
         first = outcomes[0]
-        if not isinstance(first[0] if first else None, Registered):  # a session is equal to itself only
+        if not isinstance(first[0] if first else None, Registered):  # sessions compare by identity
             check(all(each == first for each in outcomes), "replicas answer alike", *outcomes)
         check(all(each == published[0] for each in published), "replicas publish alike", *published)
         if published[0] and self._on_published is not None:
@@ -88,18 +96,18 @@ class ReplicatedLog(Generic[R]):
         return first[0] if first else Ended(0, End.UNKNOWN)
 
     def advance(self, seconds: float) -> None:
-        """Let log time pass, as ticks of the leader would: until all timers that are due have fired."""
+        """Advance log time by `seconds`, and append ticks until all due timers have fired."""
         self.time += round(seconds * 1000)
         self.tick()
         while self.replicas[0].executor.is_late:
             self.tick()
 
     def tick(self) -> None:
-        """Write down the time, as a leader does."""
+        """Append a tick, which records the current log time, as a leader does."""
         self.append(ItemKind.TICK, 0, 0, 0, 1, b"")
 
     def register(self) -> int:
-        """Begin a session; returns its id."""
+        """Open a session, and return its id."""
         self._nonces += 1
         blob = REGISTER.pack(self._nonces.to_bytes(16, "big"), bytes(16), SESSION_TIMEOUT_MS)
         outcome = self.append(ItemKind.REGISTER, 0, 0, 0, 1, blob)
@@ -108,11 +116,11 @@ class ReplicatedLog(Generic[R]):
         return outcome.session.id
 
     def end(self, session: int, *, expired: bool = False) -> None:
-        """End a session, in good order or because it fell silent."""
+        """Close a session, or expire it if `expired` is true."""
         self.append(ItemKind.EXPIRE if expired else ItemKind.UNREGISTER, session, 0, FOR_EVER, 1, b"")
 
     def replay(self) -> R:
-        """A new replica that applies the whole log."""
+        """Create a new replica, apply the whole log to it, and return it."""
         fresh = self.make()
         for block in self.blocks:
             fresh.executor.apply(block)

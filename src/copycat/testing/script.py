@@ -1,4 +1,4 @@
-"""Simulations as text, for programs: `copycat_trials.seeds.script` by its documented name."""
+"""The public import path of `copycat_trials.seeds.script`, which parses and runs simulation scripts."""
 
 from copycat_trials.seeds.script import Script, ScriptError, parse, run_script
 

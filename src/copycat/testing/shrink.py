@@ -1,4 +1,4 @@
-"""The search for a smaller failure, for programs: `copycat_trials.seeds.shrink` by its documented name."""
+"""The public import path of `copycat_trials.seeds.shrink`, which minimizes a failing simulation script."""
 
 from copycat_trials.seeds.shrink import shrink
 

@@ -1,13 +1,13 @@
-"""The complete contents of an object in a form that can be compared, to see whether two replicas have the same state.
+"""Deep, comparable dumps of objects, for checking that two replicas have the same state.
 
-`==` is not enough. For classes that do not define it, it means identity; it says that True is 1; and it ignores the
+`==` is not strict enough. It compares identity for classes that do not define it, treats True as 1, and ignores the
 order of a dict, on which a replica may depend.
 
-Where an object stands in two places, a change in one is a change in the other, but not after a restore, which makes two
-of it. So that counts as a difference, unless the object never changes.
+If one object is referenced from two places, a change is visible through both, but restoring a snapshot creates two
+separate copies. Such aliasing therefore counts as a difference, unless the object is immutable.
 
-What another library keeps, such as a database, cannot be looked into. A state machine that has such an object is also
-judged by its snapshot.
+Opaque objects from other libraries, such as a database connection, cannot be inspected. A state machine that contains
+one is also compared by its snapshot.
 """
 
 from collections import deque
@@ -28,25 +28,25 @@ from copycat.raft.protocol import state_machine
 from copycat.raft.protocol.state_machine import Derived, StateMachine
 
 _IS: Any = object.__eq__
-_type: Any = type  # for mypy, which takes classes of any kind for unhashable
+_type: Any = type  # hides from mypy that the class is a cache key, which it considers unhashable
 _CODE = (FunctionType, MethodType, BuiltinMethodType, type)
 
 KEPT_TWICE: Final = "(an object that stands elsewhere, too: freeze its class, or keep it once)"
 
 
 def dump(value: Any) -> Any:
-    """A tuple, equal to that of another object which holds the same."""
+    """Return a nested tuple that is equal for any two objects with the same types and contents."""
     return _dump(value, _Seen())
 
 
 class _Seen(dict[int, int]):
-    """The objects that were met, by identity, in their order."""
+    """The objects that a dump has visited, as a mapping from `id` to visit order."""
 
-    has_foreign = False  # an object that cannot be looked into
+    has_foreign = False
 
 
 def differences(first: Any, second: Any, path: str = "") -> str:
-    """Describe where two dumps differ, and how; empty when they do not."""
+    """Describe how two dumps differ, or return an empty string if they are equal."""
     if first == second:
         return ""
     match first, second:
@@ -63,7 +63,7 @@ def differences(first: Any, second: Any, path: str = "") -> str:
 
 
 def _shown(dumped: Any) -> Any:
-    """A dump without its marks, for people."""
+    """Strip the type tags from a dump, to make it readable in an error message."""
     match dumped:
         case (("value", _), value):
             return value
@@ -85,12 +85,12 @@ def _hashable(value: Any) -> Any:
 
 
 def _dump(value: Any, seen: _Seen) -> Any:
-    return _way(_type(value))(value, seen)  # as written out below where there may be many
+    return _way(_type(value))(value, seen)  # inlined in the loops below, for speed
 
 
 @cache
 def _way(kind: Any) -> Callable[[Any, _Seen], Any]:
-    """Return what dumps the objects of a class: it is looked for once, since states have many objects."""
+    """Return the function that dumps instances of a class. It is cached, because a state has many objects."""
     name = kind.__qualname__
     mark = ("value", name)
     if issubclass(kind, (int, str, bytes, NoneType)):
@@ -98,7 +98,7 @@ def _way(kind: Any) -> Callable[[Any, _Seen], Any]:
     if issubclass(kind, Enum):
         return lambda value, _: (mark, value.name)
     if issubclass(kind, float):
-        return lambda value, _: (mark, repr(value))  # one NaN is another, and zero has a sign
+        return lambda value, _: (mark, repr(value))  # makes NaNs equal, and distinguishes -0.0
     if issubclass(kind, _CODE):
         return lambda value, _: ("code", getattr(value, "__qualname__", name))
     if issubclass(kind, (MachineHost, ReplicaContext, Serializer)):
@@ -116,11 +116,11 @@ def _way(kind: Any) -> Callable[[Any, _Seen], Any]:
     if issubclass(kind, Timer):
         return _dump_timer
     whole = _contents(kind, name)
-    return whole if _is_frozen(kind) else _once(whole)  # a frozen object in two places is as good as two
+    return whole if _is_frozen(kind) else _once(whole)  # aliasing an immutable object is harmless
 
 
 def _once(whole: Callable[[Any, _Seen], Any]) -> Callable[[Any, _Seen], Any]:
-    """Dump an object where it is met first, and say so elsewhere."""
+    """Wrap a dump function, so that further references to an already visited object are dumped as a marker."""
 
     def dump(value: Any, seen: _Seen) -> Any:
         identity = id(value)
@@ -158,7 +158,7 @@ def _dump_fields(value: Any, seen: _Seen) -> Any:
     fields = _fields(value)
     if fields is None:
         if _is_comparable(value):
-            return ("value", name), value  # of the standard library, say: Decimal, UUID, datetime
+            return ("value", name), value  # for example Decimal, UUID or datetime
         seen.has_foreign = True
         return "of another library", name
     held = [(field, _way(_type(each))(each, seen)) for field, each in fields]
@@ -174,7 +174,7 @@ def _has_own_snapshot(value: Any) -> bool:
 
 
 def _is_frozen(kind: Any) -> bool:
-    """Whether an object of this class never changes itself, whatever becomes of what it holds."""
+    """Return whether instances of a class are shallowly immutable."""
     if issubclass(kind, (tuple, frozenset)) or kind in LEAVES:
         return True
     parameters = getattr(kind, "__dataclass_params__", None) or getattr(kind, "__struct_config__", None)
@@ -182,12 +182,12 @@ def _is_frozen(kind: Any) -> bool:
 
 
 def _is_comparable(value: Any) -> bool:
-    """Whether `==` looks at what it holds, and says yes or no."""
+    """Return whether `value` defines an `==` that compares contents and returns a bool."""
     return type(value).__eq__ is not _IS and (value == value) is True
 
 
 def _fields(value: Any) -> list[tuple[str, Any]] | None:
-    """The attributes of an object that keeps them where they can be seen, in an order that says nothing."""
+    """Return an object's attributes in a canonical order, or None if it has no inspectable attributes."""
     kind: Any = type(value)
     held = [(slot, getattr(value, slot)) for slot in _slots(kind) if hasattr(value, slot)]
     if not hasattr(value, "__dict__"):
@@ -197,7 +197,7 @@ def _fields(value: Any) -> list[tuple[str, Any]] | None:
 
 
 def _defaults(kind: type) -> dict[str, Any]:
-    """Return what a state machine's class says of attributes that it need not have itself."""
+    """Return the class-level attribute defaults of a state machine, which an instance may not have overridden."""
     if not issubclass(kind, StateMachine):
         return {}
     classes = kind.__mro__[kind.__mro__.index(StateMachine) - 1 :: -1]
@@ -211,20 +211,20 @@ def _slots(kind: type) -> tuple[str, ...]:
     return tuple(name for slots in all_slots for name in ((slots,) if isinstance(slots, str) else slots))
 
 
-# -- of a whole replica ------------------------------------------------------------------------------------------------
+# -- whole replicas ----------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class ReplicaDump:
-    """The replicated state of a member, all the way down, in a form that can be compared."""
+    """A deep, comparable dump of a member's replicated state."""
 
     clock: Any  # log time, wall time, timers
     sessions: Any
-    machines: tuple[tuple[str, Any], ...]  # what each is called, and its dump
+    machines: tuple[tuple[str, Any], ...]  # the name and dump of each state machine
 
 
 def dump_replica(executor: LogExecutor) -> ReplicaDump:
-    """The replicated state at the index it has reached."""
+    """Dump the executor's replicated state at its current applied index."""
     context = executor.context
     sessions = {
         session.id: [
@@ -247,7 +247,7 @@ def dump_replica(executor: LogExecutor) -> ReplicaDump:
 
 
 def replica_differences(first: ReplicaDump, second: ReplicaDump) -> str:
-    """Describe where two replicas differ, and how; empty when they do not."""
+    """Describe how two replica dumps differ, or return an empty string if they are equal."""
     if first == second:
         return ""
     found = [
@@ -262,7 +262,7 @@ def replica_differences(first: ReplicaDump, second: ReplicaDump) -> str:
 
 
 def _queued(session: ServerSession) -> list[Any]:
-    """The events of a session: the last index, how far they were acknowledged, how much waits, and what."""
+    """Return the last index, acknowledged index, size and pending batches of a session's event queue."""
     queue = session.events
     if queue is None:
         return []

@@ -1,1 +1,1 @@
-"""Real servers under faults, for programs: `copycat_trials.chaos` by its documented name."""
+"""The public import path of `copycat_trials.chaos`, which injects faults into real server processes."""

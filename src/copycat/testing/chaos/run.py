@@ -1,4 +1,4 @@
-"""A chaos run, for programs: `copycat_trials.chaos.run` by its documented name."""
+"""The public import path of `copycat_trials.chaos.run`, which runs a chaos test."""
 
 from copycat_trials.chaos.run import Settings, Verdict, run
 

@@ -1,4 +1,4 @@
-"""A whole cluster in one event loop and in virtual time: real servers and clients, on hosts that fail as real ones do.
+"""A cluster of real servers and clients on simulated hosts, running on one event loop in virtual time.
 
     def test_a_counter_survives_its_leader() -> None:
         async def scenario(cluster: SimulatedCluster) -> None:
@@ -10,8 +10,8 @@
 
         simulate(scenario, members=3, seed=7)
 
-Nothing here waits for real time. All randomness comes from `seed`, so the same seed repeats a run exactly, which
-`trace` shows.
+A simulation never waits in real time. All randomness comes from `seed`, so the same seed reproduces a run exactly. The
+hash in `trace` can verify that.
 
 Source: reliability §3.
 """
@@ -45,39 +45,42 @@ R = TypeVar("R")
 
 _log = logging.getLogger(__name__)
 
-LEADER_SECONDS = 60.0  # the cluster must find a leader within this, once nothing hinders it
+LEADER_SECONDS = 60.0  # a cluster without faults must elect a leader within this time
 POLL_SECONDS = 0.02
-EXPIRY_SHARE_MIN = 0.97  # of a session's timeout: two clocks may drift apart by what `faults` lets them
+# A session may expire slightly early, because injected clock drift makes the leader's and client's clocks differ.
+EXPIRY_SHARE_MIN = 0.97
 FIRST_PORT = 5001
 MEMBERS_MAX = 7
-NAMES = "abcdefghijklmnopqrstuvwxyz"  # of members, in order
+NAMES = "abcdefghijklmnopqrstuvwxyz"
 
 
 class SimulationError(AssertionError):
-    """The cluster did what it must never do, or something in it failed that was never awaited."""
+    """The simulated cluster violated an invariant, or a background task failed."""
 
 
 class SimulatedCluster:
-    """`members` members named a, b, c …, and as many clients as are asked for, on a VirtualLoop; see `simulate`.
+    """A cluster of members named a, b, c …, and any number of clients, on a VirtualLoop.
 
-    `network`, `membership`, `invariants`, `trace` and `streams` are there to be used; so is `nodes`, with each member's
-    `disk`, `clock` and `server`, also of those that have joined and left.
+    `simulate` creates and runs a cluster for you. Entering the cluster with `async with` starts the members, and waits
+    for a leader unless `late` is given. Leaving the block closes everything, and calls `check`.
+
+    Scenarios may use the attributes `network`, `membership`, `invariants`, `trace`, `streams` and `nodes`. `nodes`
+    gives each member's `disk`, `clock` and `server`, including members that have joined or left.
 
     Args:
-        seed: decides everything that is random.
-        resources: classes of your own to allow, as for CopycatReplica.
-        machines: instead of resources, what the servers run.
-        config: times of consensus.
-        rule: how links carry.
-        configs: of members that have other times, by name.
-        storage: of each member's Storage, such as `{"snapshot_log_size": 4096}`, and of its RaftServer.
-        options: of each member's Storage, such as `{"snapshot_log_size": 4096}`, and of its RaftServer.
-        late: members that do not run before `start` is called.
-        releases: what members run that do not begin with these resources or machines, by name.
-        quiet_ms: for how long all must have been as it is before levels rise.
-        step_seconds: the longest time that one step of a snapshot, a state check or a quota count keeps a member busy.
-            `async with` starts all members, waits for a leader unless one comes late, and in the end lets everything go
-            and checks it.
+        members: The initial number of members.
+        seed: The seed of all randomness in the simulation.
+        resources: Your own resource classes to allow, as for CopycatReplica.
+        machines: The factory of the servers' state machines, as an alternative to `resources`.
+        config: The Raft timing settings.
+        configs: The Raft timing settings of individual members, by name, overriding `config`.
+        rule: The default behaviour of network links.
+        storage: Options for each member's Storage, such as `{"snapshot_log_size": 4096}`.
+        options: Options for each member's RaftServer.
+        late: The names of members that do not run until `start` is called.
+        releases: The initial release of individual members, by name, overriding `resources` and `machines`.
+        quiet_ms: How long the cluster must be stable before feature levels are raised.
+        step_seconds: The longest time that one step of a snapshot, a state check or a quota count keeps a member busy.
     """
 
     def __init__(
@@ -105,7 +108,7 @@ class SimulatedCluster:
         self.loop = loop
         self.streams = Streams(seed)
         self.trace = Trace()
-        self.healings = 0  # how often all was mended: a fault that goes on by itself ends with that
+        self.healings = 0  # calls of `heal` so far, each of which cancels the calls pending from `later`
         self.faults: Counter[str] = Counter()
         self.problems: list[str] = []
         self.network = SimulatedNetwork(loop, self.streams["network"], rule=rule, on_delivery=self._delivered)
@@ -113,16 +116,17 @@ class SimulatedCluster:
         self._rule = self.network.rule
         self.invariants = Invariants()
         self.invariants.on_expired = self._expired
-        self._wiped: set[str] = set()  # and not put back since
-        self._invariants_apart = Invariants()  # first members with empty disks begin another log, with the same numbers
+        self._wiped: set[str] = set()  # members that were wiped and not restored since
+        # If all initial members are wiped, they start a new log that reuses indices, so it is checked separately.
+        self._invariants_apart = Invariants()
         latest = Release(machines) if machines is not None else Release.of(*resources)
         self.releases = Releases(self, latest, releases or {})
         self.invariants.on_raised, self.invariants.are_mixed = self.releases.check, bool(releases)
         self.invariants.marks.is_away = lambda name: name in self.nodes and not self.nodes[name].is_up
         self.config = config if config is not None else RaftConfig()
-        self.configs = dict(configs or {})  # what is changed here holds from a member's next start on
+        self.configs = dict(configs or {})  # changes take effect at a member's next start
         self.hindrances = Hindrances(self)
-        self.rush = asyncio.Event()  # set for a moment: all that wait for it make many calls at once
+        self.rush = asyncio.Event()  # set briefly to make all waiting clients send a burst of requests
         self._late = frozenset(late)
         self.members = [Member(name, f"host-{name}", FIRST_PORT) for name in NAMES[:members]]
         self.membership = SimulatedMembership(self)
@@ -130,8 +134,8 @@ class SimulatedCluster:
         self._quiet_ms = quiet_ms
         self._step_seconds = step_seconds
         self.nodes = {member.id: self._node(member) for member in self.members}
-        self.hosts: dict[str, Host] = {}  # of the clients
-        self._transports: dict[str, Transport] = {}  # likewise
+        self.hosts: dict[str, Host] = {}  # by client name
+        self._transports: dict[str, Transport] = {}  # by client name
         self.clients: dict[str, CopycatClient] = {}
         self._options = dict(options or {})
         self._starts = 0
@@ -151,7 +155,7 @@ class SimulatedCluster:
             **options,
         )
 
-    # -- life --------------------------------------------------------------------------------------------------------
+    # -- lifecycle ---------------------------------------------------------------------------------------------------
 
     async def __aenter__(self) -> Self:
         self.loop.set_exception_handler(self._unhandled)
@@ -168,7 +172,7 @@ class SimulatedCluster:
             self.check()
 
     async def close(self) -> None:
-        """Close the clients and the servers that run, and bury the dead."""
+        """Close the running clients and servers, and cancel the remaining tasks of all hosts."""
         if self._is_closing:
             return
         self.hindrances.end()
@@ -176,7 +180,7 @@ class SimulatedCluster:
         self.trace.record(self.loop.now, "close")
         if not self.loop.has_failed:
             await self._close_the_living()
-        self._is_closing = True  # what comes now is of no importance
+        self._is_closing = True  # ignore errors from here on
         hosts = [host for node in self.nodes.values() for host, _ in node.past]
         hosts += [node.host for node in self.nodes.values() if node.host is not None]
         hosts += [self.membership.host] if self.membership.host is not None else []
@@ -192,11 +196,11 @@ class SimulatedCluster:
                 await node.host.start(node.server.close(), name=f"{node.name}-close")
 
     def check(self) -> None:
-        """Raise SimulationError if anything went wrong by now that must not."""
+        """Raise SimulationError if the simulation has recorded any problem so far."""
         if self.problems:
             raise SimulationError(f"seed {self.streams.seed}: " + "; ".join(self.problems))
 
-    # -- what the hosts report ---------------------------------------------------------------------------------------
+    # -- callbacks from the hosts ------------------------------------------------------------------------------------
 
     def _delivered(self, source: str, target: str, connection: int, data: bytes) -> None:
         self.trace.record(self.loop.now, "delivery", source, target, connection, data=data)
@@ -207,8 +211,10 @@ class SimulatedCluster:
         self.trace.record(self.loop.now, "disk", node.name, node.disk.operations)
 
     def _fatal(self, node: Node, error: BaseException) -> None:
-        """A server cannot go on. A failed disk ends the process, and so does having been removed, as it must; anything
-        else is a fault of ours."""
+        """Handle a server's fatal error.
+
+        A disk failure or the member's removal is expected, and kills the process. Any other error is recorded as a bug.
+        """
         self.trace.record(self.loop.now, "fatal", node.name, type(error).__name__)
         if isinstance(error, OSError) or isinstance(error.__cause__, OSError) or node.is_lost:
             self.faults["process ended by itself"] += 1
@@ -216,7 +222,7 @@ class SimulatedCluster:
             node.kill(self.streams["crash"], power=False)
         elif self.membership.has_left(node.name) and (
             isinstance(error, ForeignDirectoryError)
-            # It was let in, and removed, before it heard of either.
+            # The member was admitted and removed before it learned of either change.
             or (isinstance(error, ConfigurationError) and node.server is not None and node.server.driver is None)
         ):
             self.faults["member ended: it was removed"] += 1
@@ -227,12 +233,12 @@ class SimulatedCluster:
             self.problems.append(f"at {self.loop.now:.3f} s, member {node.name}: {type(error).__name__}: {error}")
 
     def _expired(self, session: int) -> None:
-        """18: a session ends no earlier than its timeout after what its client knows the cluster to have heard."""
+        """Check invariant 18: a session expires no earlier than one timeout after its last confirmed keep-alive."""
         for name, client in self.clients.items():
             engine = engine_of(client)
             host = self.hosts[name]
             if engine is None or engine.session.id != session or not host.is_running:
-                continue  # or one that sleeps, whose clock will have counted that when it wakes
+                continue  # a suspended host's clock catches up only when the host wakes
             silence = host.call(engine._now) - engine.session.keep_alive.confirmed_at
             check(
                 silence >= engine.session.keep_alive.timeout * EXPIRY_SHARE_MIN,
@@ -248,7 +254,7 @@ class SimulatedCluster:
             self.problems.append(f"at {self.loop.now:.3f} s: {context.get('message')}: {error!r}")
 
     def note(self, what: str, *facts: object) -> None:
-        """A fault begins: count it, and make it part of the trace."""
+        """Record an injected fault in the fault counts, the trace and the log."""
         self.faults[what] += 1
         self.trace.record(self.loop.now, what, *facts)
         _log.info("%.3f s: %s %s", self.loop.now, what, " ".join(map(str, facts)))
@@ -257,17 +263,19 @@ class SimulatedCluster:
 
     @property
     def now(self) -> float:
-        """Seconds since the beginning, by true time."""
+        """The true time, in seconds since the simulation started."""
         return self.loop.now
 
     def is_dead(self, name: str) -> bool:
-        """Whether the host of this client has ended."""
+        """Return whether the named client's host has been killed."""
         return self.hosts[name].is_dead
 
     async def client(self, name: str | None = None, *, beside: str | None = None, **options: Any) -> CopycatClient:
-        """A client on a host of its own, open; or in one process with the client `beside`, sharing its connections.
+        """Create and open a client, by default on a new host.
 
-        Options are those of CopycatClient.
+        Args:
+            beside: The name of an existing client whose process and connections the new client shares.
+            **options: Options for CopycatClient.
         """
         name = name if name is not None else f"client-{len(self.clients) + 1}"
         if name in self.hosts or name in self.nodes:
@@ -286,23 +294,23 @@ class SimulatedCluster:
         try:
             return await host.start(client.open(), name=f"{name}-open")
         except CopycatError:
-            if beside is not None:  # nothing is left of it in that process, and the next one may have its name
+            # Forget the failed client, so that its name can be reused in the same process.
+            if beside is not None:
                 del self.clients[name], self.hosts[name], self._transports[name]
             raise
 
     def _shares(self, client: CopycatClient) -> bool:
-        """Whether another client has the same connection."""
+        """Return whether `client` shares its connection with another client."""
         engines = map(engine_of, (client, *self.clients.values()))
         mine, *others = [None if each is None else each.connector.connection for each in engines]
         return mine is not None and any(each is not mine and each.shared is mine.shared for each in others if each)
 
     def run_on(self, name: str, work: Coroutine[Any, Any, R]) -> "asyncio.Task[R]":
-        """Begin a task on the host of this client, so that it stops, and ends, with it."""
+        """Start a task on the named client's host, so that the task is paused or killed together with the client."""
         return self.hosts[name].start(work, name=f"{name}-work")
 
     def stranded(self) -> list[str]:
-        """The clients that live, and were away while all members they know left: no member can tell them who is
-        there."""
+        """Return the live clients that cannot reach the cluster, because every member that they know of is gone."""
         there = {str(node.member.address) for node in self.nodes.values() if node.may_start}
         engines = {name: engine_of(each) for name, each in self.clients.items()}
         return [
@@ -312,7 +320,7 @@ class SimulatedCluster:
         ]
 
     def forsaken(self) -> list[str]:
-        """The members that run, were removed, and know only members that have left: no member can tell them."""
+        """Return the running members that cannot learn of their removal, because all their known peers are gone."""
         return [
             name
             for name, node in self.nodes.items()
@@ -321,10 +329,10 @@ class SimulatedCluster:
             and not any(self.nodes[other].may_start for other in status.members if other != name)
         ]
 
-    # -- who leads ---------------------------------------------------------------------------------------------------
+    # -- leadership --------------------------------------------------------------------------------------------------
 
     def leader(self) -> str:
-        """The member that leads, in the highest term; the first member when none does."""
+        """Return the name of the leader with the highest term, or of the first member if there is no leader."""
         leading = [
             (node.server.driver.raft.term, name)
             for name, node in self.nodes.items()
@@ -333,13 +341,15 @@ class SimulatedCluster:
         return max(leading)[1] if leading else self.members[0].id
 
     def term(self, name: str) -> int:
-        """The term that this member is in; 0 when it is down or has just begun."""
+        """Return the named member's current term, or 0 if the member is down or still starting."""
         server = self.nodes[name].server
         return server.driver.raft.term if server is not None and server.driver is not None else 0
 
     async def elected(self, seconds: float = LEADER_SECONDS) -> str:
-        """Wait until every member that runs knows one leader, which is ready; returns it. Members that are hindered for
-        good need not know."""
+        """Wait until all running members agree on a running leader, and return the leader's name.
+
+        Members with a permanent fault are ignored.
+        """
 
         def known() -> str | None:
             nodes = [node for name, node in self.nodes.items() if name not in self.hindrances.members]
@@ -351,10 +361,13 @@ class SimulatedCluster:
         return await self.until(known, seconds, "a leader that all know")
 
     async def level(self, seconds: float = LEADER_SECONDS) -> int:
-        """Wait until every member that runs has applied everything that any of them has now; compare their states at
-        one index, and return it.
+        """Wait until all running members have applied the current log, and compare their states.
 
-        Sessions that live write all the time, so members that are far from one another pass it one after another.
+        Live sessions keep appending keep-alives, so distant members may never be at the same index at the same time.
+        Their states are therefore compared at an index that each of them has passed.
+
+        Returns:
+            The log index at which the states were compared.
         """
         target = 0
         passed: dict[str, set[int]] = {}
@@ -364,7 +377,7 @@ class SimulatedCluster:
             servers = {name: node.server for name, node in self.nodes.items() if node.server is not None}
             states = {name: status for name, server in servers.items() if (status := status_of(server)) is not None}
             if not states or len(states) < len(servers):
-                return 0  # none runs, or one has only just begun
+                return 0  # no member is running, or a member is still starting
             target = target or max(status.last_index for status in states.values())
             for name, server in servers.items():
                 index = states[name].applied_index
@@ -378,8 +391,16 @@ class SimulatedCluster:
     async def until(
         self, condition: Callable[[], R | None], seconds: float, what: str, *, every: float = POLL_SECONDS
     ) -> R:
-        """Wait until the condition, asked so often, gives something true; returns that. Raises SimulationError when
-        time is up."""
+        """Poll `condition` until it returns a true value, and return that value.
+
+        Args:
+            seconds: The timeout.
+            what: A description of the condition, for the error message.
+            every: The polling interval, in seconds.
+
+        Raises:
+            SimulationError: If the timeout expires.
+        """
         end = self.loop.now + seconds
         while not (found := condition()):
             if self.problems:
@@ -390,7 +411,7 @@ class SimulatedCluster:
         return found
 
     def describe(self) -> str:
-        """Describe how each member is, for people."""
+        """Return a human-readable summary of each member's status."""
         return "; ".join(
             f"{name} is down" if node.server is None else f"{name}: {_brief(node)}" for name, node in self.nodes.items()
         )
@@ -398,32 +419,32 @@ class SimulatedCluster:
     # -- faults ------------------------------------------------------------------------------------------------------
 
     def there(self) -> list[str]:
-        """The members that have come and not left."""
+        """Return the names of the members that have been started and have not left the cluster."""
         return [name for name, node in self.nodes.items() if node.has_begun and not node.has_left]
 
     def living_clients(self) -> list[str]:
-        """The clients whose hosts have not ended."""
+        """Return the names of the clients whose hosts have not been killed."""
         return [name for name, host in self.hosts.items() if not host.is_dead]
 
     def knows(self, name: str) -> bool:
-        """Whether a member or client of this name has ever come."""
+        """Return whether a member or client with this name has ever been started."""
         return name in self.hosts or (name in self.nodes and self.nodes[name].has_begun)
 
     def call_at(self, at: float, call: Callable[..., object], *arguments: Any) -> None:
-        """Call this when `now` is `at`."""
+        """Schedule `call` for the simulation time `at`."""
         self.loop.call_at_true(at, call, *arguments)
 
     def later(self, seconds: float, call: Callable[..., object], *arguments: Any) -> None:
-        """Call this after so many seconds, unless `heal` was called by then."""
+        """Schedule `call` to run after `seconds`, unless `heal` is called first."""
         healings = self.healings
         self.call_at(self.now + seconds, lambda: call(*arguments) if self.healings == healings else None)
 
     def revive(self, *names: str) -> None:
-        """Start those of these members that are down, unless they are away for good."""
+        """Restart the named members if they are down, except members that are wiped, removed or permanently down."""
         self.start(*(name for name in names if self.nodes[name].may_start))
 
     def start(self, *names: str) -> None:
-        """Start members that do not run: for the first time, or again, with what is on their disks."""
+        """Start or restart the named members from the data on their disks. Running members are skipped."""
         for name in names:
             if self.nodes[name].is_stopping:
                 self.crash(name)
@@ -445,7 +466,10 @@ class SimulatedCluster:
                 )
 
     def join(self, name: str, *, vote: bool = True) -> None:
-        """Start a member more, of a name that was never used; it asks to be let in and, with `vote`, for a vote."""
+        """Start a new member that requests to join the cluster, as a voter if `vote` is true.
+
+        The name must never have been used before.
+        """
         if name in self.nodes or name in self.hosts:
             raise ConfigurationError(f"there is a host {name} already")
         self.note("members: join", name, vote)
@@ -454,8 +478,12 @@ class SimulatedCluster:
         self.membership.joins(name, vote=vote)
 
     def crash(self, *names: str, power: bool = False) -> None:
-        """Kill these at once, members or clients, none when they are down. `power`: unsynced writes are lost, or not,
-        and connections stay open at the other end; else as `kill -9` does, where the system lives on."""
+        """Kill the named members or clients immediately, like `kill -9`. Names that are already down are skipped.
+
+        Args:
+            power: Whether to simulate a power failure. Unsynced writes may then be lost, and the peers' connections
+                stay half open.
+        """
         for name in names:
             if name in self.hosts:
                 host = self.hosts[name]
@@ -468,7 +496,7 @@ class SimulatedCluster:
                 self.nodes[name].kill(self.streams["crash"], power=power)
 
     def stop(self, name: str) -> None:
-        """Let a member end in order; its process lives until `crash`, or until it is started again."""
+        """Shut a member's server down gracefully. Its process remains until `crash` or `start` is called."""
         node = self.nodes[name]
         if node.server is not None and node.host is not None and not node.host.is_dead:
             self.note("process stopped in order", name)
@@ -476,15 +504,18 @@ class SimulatedCluster:
             node.host.start(node.server.close(), name=f"{name}-close")
 
     def rot(self, name: str, kind: str, place: float) -> None:
-        """Kill a member, and damage its disk: see `Node.rot`."""
+        """Kill a member, and corrupt a file on its disk. See `Node.rot` for the arguments."""
         self.crash(name)
         if kind == "last":
             self.invariants.forget(name)
         self.note(f"rot: {kind}", name, self.nodes[name].rot(kind, place))
 
     def pause(self, *names: str) -> Callable[[], None]:
-        """Let nothing run on these hosts until `resume`; time continues there. As SIGSTOP does. Returns what resumes
-        these processes, also when others have their names by then."""
+        """Pause the named hosts until `resume`, like SIGSTOP. Their clocks keep running.
+
+        Returns:
+            A function that resumes exactly these processes, even if newer processes have taken their names.
+        """
         hosts = [self._host(name) for name in names]
         for host in hosts:
             self.note("process paused", host.name)
@@ -497,18 +528,23 @@ class SimulatedCluster:
         return resume
 
     def resume(self, *names: str) -> None:
-        """Undo one `pause`."""
+        """Undo one `pause` of each named host."""
         for name in names:
             self.trace.record(self.loop.now, "resume", name)
             self._host(name).resume()
 
     def suspend(self, name: str, seconds: float) -> None:
-        """Put a machine to sleep, as virtual machines are: its timers stand still, and it wakes to a later time."""
+        """Suspend a host for `seconds`, like a virtual machine. Its timers stop, and it wakes to a later wall time."""
         self.note("machine suspended", name)
         self._host(name).suspend(seconds)
 
     def skew(self, name: str, *, jump: float = 0.0, rate: float | None = None) -> None:
-        """Set a wall clock forward by `jump` seconds, or back; let all clocks there run at `rate` from now on."""
+        """Make a host's clock jump or drift.
+
+        Args:
+            jump: Seconds to add to the wall clock. A negative value sets it back.
+            rate: The speed of all the host's clocks from now on, where 1.0 is accurate.
+        """
         clock = self.nodes[name].clock if name in self.nodes else self.hosts[name].clock
         if jump:
             self.note("wall clock jumped", name, jump)
@@ -518,11 +554,18 @@ class SimulatedCluster:
             clock.set_rate(rate)
 
     def partition(self, *groups: Iterable[str], one_way: bool = False, refusing: bool = False) -> Callable[[], None]:
-        """Cut these groups of hosts off from one another, from the first to the others only if `one_way`.
+        """Partition groups of hosts from one another.
 
         Args:
-            refusing: they notice at once, because their connections are reset, and others refused; otherwise they do
-                not. Returns what mends it; so does `heal`. Raises ConfigurationError: what refuses does so both ways.
+            one_way: Whether to block only the traffic from each group to the later groups.
+            refusing: Whether connections are reset and refused, so that the hosts notice immediately. Otherwise traffic
+                is silently dropped.
+
+        Returns:
+            A function that heals the partition. `heal` also heals it.
+
+        Raises:
+            ConfigurationError: If both `one_way` and `refusing` are set.
         """
         sides = [list(group) for group in groups]
         if refusing:
@@ -534,14 +577,15 @@ class SimulatedCluster:
         return self.network.separate(*sides, one_way=one_way)
 
     def isolate(self, name: str) -> Callable[[], None]:
-        """Cut one host off from all others. Returns what mends it."""
+        """Partition one host from all other hosts, and return a function that heals the partition."""
         return self.partition([name], [other for other in (*self.nodes, *self.hosts) if other != name])
 
     def slow_link(self, source: str, target: str, latency: float, rate: float = 0.0) -> Callable[[], None]:
-        """Let what one host sends to another take so many seconds, at most.
+        """Slow down the link from `source` to `target`, and return a function that restores it.
 
         Args:
-            rate: bytes a second; 0 is no limit. Returns what mends it.
+            latency: The maximum latency, in seconds.
+            rate: The bandwidth, in bytes per second. 0 means no limit.
         """
         self.note("slow link", source, target)
         rule = replace(self.network.rule, latency=(min(0.01, latency), latency), bytes_per_second=rate or None)
@@ -549,20 +593,28 @@ class SimulatedCluster:
         return lambda: self.network.set_rule(None, (source, target))
 
     def slow_disk(self, name: str, seconds: float) -> Callable[[], None]:
-        """Let each job of a member's disk take so many seconds, at most. Returns what mends it."""
+        """Make each job of a member's disk take up to `seconds`, and return a function that restores the speed."""
         self.note("slow disk", name, seconds)
         node = self.nodes[name]
         node.disk_seconds = (min(0.001, seconds), seconds)
         return node.quicken
 
     def fail_disk(self, name: str) -> Callable[[], None]:
-        """Let syncs fail, at which the process must stop. Returns what mends that, and starts the member again."""
+        """Make the syncs of a member's disk fail, which must stop the member.
+
+        Returns:
+            A function that repairs the disk and restarts the member.
+        """
         self.note("failing sync", name)
         self.nodes[name].disk.fail_syncs = True
         return partial(self._mend_disk, name)
 
     def fill_disk(self, name: str, free: float) -> Callable[[], None]:
-        """Leave so many bytes on the disk. Returns what mends that, and starts the member again if it has ended."""
+        """Leave only `free` bytes on a member's disk.
+
+        Returns:
+            A function that frees the disk, and restarts the member if it has exited.
+        """
         self.note("full disk", name)
         self.nodes[name].disk.free_bytes = int(free)
         return partial(self._mend_disk, name)
@@ -572,7 +624,7 @@ class SimulatedCluster:
         self.revive(name)
 
     def wipe(self, name: str) -> None:
-        """Kill a member and lose its disk. Under its id it is never again let in."""
+        """Kill a member, and erase its disk. The cluster never readmits the member under the same id."""
         self.crash(name)
         self.note("disk wiped", name)
         self.nodes[name].wipe()
@@ -580,15 +632,17 @@ class SimulatedCluster:
         self._invariants_apart = Invariants()
 
     def renew(self, name: str) -> None:
-        """Kill a member and give it a new directory, as if it had never run. Only before there is a cluster that it
-        belongs to is that no loss: see `wipe`."""
+        """Kill a member, and give it an empty data directory, as if it had never run.
+
+        This is harmless only before the member belongs to a cluster. After that, use `wipe`.
+        """
         self.crash(name)
         self.note("directory renewed", name)
         self.invariants.marks.reach("a directory was lost before there was a cluster")
         self.nodes[name].renew()
 
     def put_back(self, name: str, files: Mapping[str, bytes]) -> None:
-        """Kill a member, and put its directory back to what `nodes[name].copy()` has given earlier."""
+        """Kill a member, and roll its data directory back to `files`, an earlier result of `nodes[name].copy()`."""
         self.crash(name)
         self.note("directory put back", name)
         self.invariants.forget(name)
@@ -596,7 +650,7 @@ class SimulatedCluster:
         self._wiped.discard(name)
 
     def are_connected(self, some: Iterable[str], others: Iterable[str]) -> bool:
-        """Whether these others run, and nothing is between them and any of the first."""
+        """Return whether all members in `others` are running, and have open links to and from every host in `some`."""
         others = list(others)
         hosts = [self.nodes[name].host for name in others if self.nodes[name].is_up]
         ways = [way for near in some for far in others for way in ((near, far), (far, near))]
@@ -605,20 +659,25 @@ class SimulatedCluster:
         )
 
     def move(self, name: str, *, up: float = 0.0) -> None:
-        """Kill a member, and take its disk to a machine that has been up for so many seconds; 0: one that has just been
-        switched on, perhaps the same."""
+        """Kill a member, and move its disk to a machine that has been up for `up` seconds.
+
+        With `up=0`, this also simulates a reboot of the same machine.
+        """
         self.crash(name)
         self.note("another machine", name, up)
         self.nodes[name].clock.count_from(up)
 
     def hinder(self, hindrance: Hindrance, *names: str) -> None:
-        """Keep these members from taking part, whatever is healed, until `hindrances.end`."""
+        """Give the named members a permanent fault, which survives `heal` until `hindrances.end` is called."""
         self.note(f"{hindrance} for good", *names)
         self.hindrances.begin(hindrance, *names)
 
     def heal(self) -> None:
-        """Mend the network, the disks and the clocks' rates, and let the paused continue. The dead stay dead, what
-        `hinder` began lasts, and links are as long and as narrow as the cluster's `rule` has made them."""
+        """Repair the network, the disks and the clock rates, and resume all paused hosts.
+
+        Crashed members stay down, and faults from `hinder` remain. Links return to the latency and bandwidth of the
+        cluster's `rule`.
+        """
         self.trace.record(self.loop.now, "heal")
         self.healings += 1
         self.network.heal()
@@ -650,7 +709,7 @@ def _brief(node: Node) -> str:
 
 
 def judge_ends_of_sessions(cluster: SimulatedCluster, name: str) -> None:
-    """18: from now on, this client may learn that its session has ended only once a member has applied that end."""
+    """Check invariant 18 from now on: the named client reports its session expired only after a member applied that."""
     client, sessions = cluster.clients[name], list[int]()
 
     def on_state(state: ClientState) -> None:
@@ -665,7 +724,7 @@ def judge_ends_of_sessions(cluster: SimulatedCluster, name: str) -> None:
 
 
 def engine_of(client: CopycatClient) -> ClientEngine | None:
-    """Return what runs a client; None when it is not open."""
+    """Return a client's ClientEngine, or None if the client is not open."""
     engine: ClientEngine | None = client._client._engine  # type: ignore[attr-defined]  # as a test may look
     return engine
 
@@ -673,11 +732,15 @@ def engine_of(client: CopycatClient) -> ClientEngine | None:
 def simulate(
     scenario: Callable[[SimulatedCluster], Coroutine[Any, Any, R]], members: int = 3, *, seed: int = 0, **options: Any
 ) -> R:
-    """Run `scenario` on a cluster of its own, in virtual time; returns what it returns.
+    """Run `scenario` on a new simulated cluster in virtual time, and return its result.
+
+    Exceptions from the scenario propagate.
 
     Args:
-        options: those of SimulatedCluster. Raises what the scenario raises; SimulationError when an invariant was
-            broken, or something failed that was never awaited.
+        **options: Options for SimulatedCluster.
+
+    Raises:
+        SimulationError: If an invariant was violated, or a background task failed.
     """
 
     async def main() -> R:

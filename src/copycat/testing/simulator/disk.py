@@ -1,8 +1,8 @@
-"""Disks in memory that fail as real ones do: `FaultyDisk`, damage to it, and the worker that runs its jobs.
+"""In-memory disks with realistic failures: `FaultyDisk`, file corruption, and a simulated disk worker.
 
-Damage is done only where a member can notice it. At the end of a log it is not known whether a record was ever durable:
-damage there looks like a write that a power cut has torn. So `damage` picks a place below an index that the file
-itself, in its header or in a later record, says is durable.
+Files are corrupted only where a member can detect it. Corruption at the end of a log looks like a write torn by a power
+failure, because nothing records whether the last record was ever durable. `damage` therefore picks an offset below an
+index that the segment's header or a later record declares durable.
 
 Source: reliability §4 "Recovery table".
 """
@@ -25,11 +25,17 @@ PAGE_BYTES = 4096
 
 
 class PowerFailure(BaseException):
-    """The machine stopped here. Not an Exception, so no product code can catch it by accident."""
+    """Raised by a disk operation to simulate a power failure.
+
+    It does not derive from Exception, so that the code under test cannot catch it by accident.
+    """
 
 
 class _Inode:
-    """One file: what programs see, and what the platter holds. `dirty` are the pages that may differ."""
+    """The contents of one file, both in the page cache and on the durable medium.
+
+    `dirty` contains the numbers of the pages in which the two may differ.
+    """
 
     def __init__(self, number: int) -> None:
         self.number = number
@@ -39,13 +45,18 @@ class _Inode:
 
 
 class FaultyDisk:
-    """A page cache over a platter, implementing the disk interface of `copycat.io.storage.disk`.
+    """An in-memory disk with a page cache and injectable faults.
 
-    `crash(random)` keeps any subset of unsynced 4 KiB pages and of unsynced directory changes. Faults to set:
-    `fail_syncs` (EIO), `free_bytes` (ENOSPC after that many more), `stop_after` (PowerFailure at that operation),
-    `delay` (called with the operation's name before each), `flip_bit`. Use from one thread.
+    It implements the disk interface of `copycat.io.storage.disk`, and is not thread-safe. `crash` preserves a random
+    subset of the unsynced 4 KiB pages and directory changes. `flip_bit` corrupts a file.
 
     Source: reliability §3.
+
+    Attributes:
+        fail_syncs: If true, every sync fails with EIO.
+        free_bytes: The number of bytes that can still be written before writes fail with ENOSPC. None means no limit.
+        stop_after: The number of operations that succeed before PowerFailure is raised. None means no limit.
+        delay: A function that is called with the name of each operation before the operation runs.
     """
 
     def __init__(self) -> None:
@@ -55,10 +66,10 @@ class FaultyDisk:
         self.delay: Callable[[str], None] | None = None
         self.operations = 0
         self._directories: set[str] = {"", ".", "/"}
-        self._inodes = 0  # so far
+        self._inodes = 0
         self._names: dict[str, _Inode] = {}
         self._durable_names: dict[str, _Inode] = {}
-        # Each change is atomic: a rename is one change with a name gone and a name come.
+        # Each change is an atomic (old path, new path, inode). A rename is a single change with both paths.
         self._changes: list[tuple[str | None, str | None, _Inode]] = []
         self._locks: set[str] = set()
         self._epoch = 0
@@ -114,7 +125,7 @@ class FaultyDisk:
         return sys.maxsize
 
     def identity(self, path: str) -> int:
-        """The number of the file at `path`, which no other ever has."""
+        """Return the inode number of the file at `path`. Inode numbers are never reused."""
         if path not in self._names:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
         return self._names[path].number
@@ -129,17 +140,24 @@ class FaultyDisk:
         return self.lock(f"{path}/{LOCK_FILE}")
 
     def end_process(self) -> None:
-        """The process that used it has ended; the system lives and keeps what was written. Faults end, too."""
-        self._locks = set()  # another: what the old process releases later must not free the new one's
+        """Simulate the exit of the process that uses the disk.
+
+        Unsynced writes survive in the page cache. Locks are released, and injected faults are cleared.
+        """
+        # Use a new set, so that a late release by the old process cannot free a lock of the new process.
+        self._locks = set()
         self._epoch += 1
         self.stop_after = None
         self.fail_syncs = False
         self.free_bytes = None
 
     def crash(self, chooser: random.Random, *, kept: float | None = None) -> None:
-        """Lose power: unsynced pages and names survive or vanish one by one, as `chooser` draws.
+        """Simulate a power failure, in which each unsynced page and directory change survives or is lost at random.
 
-        `kept` is the chance of survival; None draws it, so that all-or-nothing happens often too.
+        Args:
+            chooser: The random number generator.
+            kept: The probability that a page or change survives. With None, the probability is itself random, and often
+                0 or 1.
         """
         chance = chooser.choice((0.0, 0.5, 0.9, 1.0)) if kept is None else kept
         for change in self._changes:
@@ -156,26 +174,26 @@ class FaultyDisk:
         self.end_process()
 
     def heal(self) -> None:
-        """Fail no more."""
+        """Clear the injected sync failures and the limit on free space."""
         self.fail_syncs = False
         self.free_bytes = None
 
     def contents(self, path: str) -> bytes:
-        """Return what a program would read now."""
+        """Return the current contents of a file, including unsynced writes."""
         return bytes(self._names[path].cached)
 
     def overwrite(self, path: str, offset: int, data: bytes) -> None:
-        """Rot: change bytes in the cache and on the platter at once."""
+        """Corrupt a file by overwriting bytes both in the page cache and on the durable medium."""
         inode = self._names[path]
         for copy in (inode.cached, inode.durable):
             copy[offset : offset + len(data)] = data
 
     def flip_bit(self, path: str, offset: int, bit: int = 0) -> None:
-        """Rot of a single bit."""
+        """Corrupt a single bit of a file."""
         self.overwrite(path, offset, bytes([self._names[path].cached[offset] ^ (1 << bit)]))
 
     def step(self, operation: str) -> None:
-        """Count one operation; stop or dawdle here if told to."""
+        """Count one disk operation, and apply the `stop_after` and `delay` faults to it."""
         self.operations += 1
         if self.stop_after is not None:
             self.stop_after -= 1
@@ -206,11 +224,11 @@ class FaultyDisk:
 
     def sync(self, inode: _Inode, epoch: int) -> None:
         self.require_epoch(epoch)
-        self.step("sync" if inode.dirty else "sync of nothing")  # which takes no time
+        self.step("sync" if inode.dirty else "sync of nothing")  # an empty sync takes no time
         try:
             self._refuse_sync()
         except OSError:
-            # As Linux does: the pages stay readable and are marked clean although they never arrived.
+            # As on Linux, the pages stay readable and are marked clean, although they never reached the disk.
             inode.dirty.clear()
             raise
         for page in inode.dirty:
@@ -248,7 +266,7 @@ class FaultyFile:
         self._inode = inode
         self._epoch = epoch
         self._closed = False
-        self._failed = False  # of this handle: a process started afterwards knows nothing of it
+        self._failed = False  # per handle, because a later process does not know that a sync failed
 
     def write_at(self, offset: int, data: bytes) -> None:
         self._require_open()
@@ -274,7 +292,7 @@ class FaultyFile:
         return len(self._inode.cached)
 
     def truncate(self) -> None:
-        """Forget all that is in it."""
+        """Discard the contents of the file."""
         self._require_open()
         self._inode.cached.clear()
 
@@ -288,7 +306,7 @@ class FaultyFile:
 
 
 class FaultyLock:
-    """A held lock of a FaultyDisk."""
+    """A lock that is held on a path of a FaultyDisk."""
 
     may_move = False
 
@@ -297,22 +315,23 @@ class FaultyLock:
         self._path = path
 
     def check(self) -> None:
-        """Find the directory where it was: none is moved here."""
+        """Do nothing: a simulated directory is never moved."""
 
     def note(self, line: str, *, there: bool) -> None:
-        """Write nothing: no process reads it."""
+        """Do nothing: no other process reads a simulated lock file."""
 
     def close(self) -> None:
         self._locks.discard(self._path)
 
 
-OPERATIONS_MAX = 12  # of a job that a crash stops half-way
+OPERATIONS_MAX = 12  # a crash stops a job after fewer disk operations than this
 
 
 class SimulatedWorker:
-    """A DiskWorker on a host: it runs one job after another, each at the end of the time it takes, all at once.
+    """A DiskWorker for a simulated host.
 
-    A host that dies runs none of what waits. `tear` then does a part of the job that was under way.
+    Jobs run one at a time. Each job waits for its simulated duration, and then executes instantly. If the host dies,
+    queued jobs never run, but `interrupt_job` can execute part of the job that was in progress.
     """
 
     def __init__(
@@ -325,27 +344,27 @@ class SimulatedWorker:
         self._on_done = on_done
         self._jobs: deque[tuple[Job, Done]] = deque()
         self._is_closed = False
-        self.is_at_work = False  # a job runs this very moment
+        self.is_at_work = False
 
     def submit(self, job: Job, done: Done) -> None:
-        """Run `job` after all earlier ones, once the disk has taken its time."""
+        """Queue `job` to run after all earlier jobs and its own simulated delay."""
         self._jobs.append((job, done))
         if len(self._jobs) == 1:
             self._begin()
 
     def close(self) -> None:
-        """Do what waits, at once."""
+        """Run all queued jobs immediately, and stop the worker."""
         while self._jobs:
             self._finish()
         self._is_closed = True
 
     def tear(self, chooser: random.Random) -> None:
-        """Power is lost: the job that was under way got so far, and reports nothing."""
+        """Simulate a crash: execute a random prefix of the current job, report no result, and drop the queue."""
         if self._jobs:
             self._disk.stop_after = chooser.randrange(OPERATIONS_MAX)
             try:
                 self._jobs[0][0]()
-            except (PowerFailure, Exception):  # the process that could hear it is dead
+            except (PowerFailure, Exception):  # no process is left to receive the error
                 pass
             self._jobs.clear()
 
@@ -367,7 +386,7 @@ class SimulatedWorker:
                 return
         except PowerFailure:
             raise
-        except BaseException as caught:  # as the thread does: the loop decides
+        except BaseException as caught:  # like the real worker thread, pass the error to the event loop
             error = caught
         finally:
             self.is_at_work = False
@@ -378,15 +397,18 @@ class SimulatedWorker:
 NOTHING = "nothing: there is too little"
 SECTOR_BYTES = 512
 SNAPSHOT_SUFFIX = ".snapshot"
-HEADER_SHARE = 0.05  # of the places, at which a bit of the segment's header is hit
-HEADER_BITS_BYTES = 64  # of its header, in which every bit counts
+HEADER_SHARE = 0.05  # the fraction of bit flips that hit the segment header
+HEADER_BITS_BYTES = 64  # the length of the header prefix in which every bit matters
 
 
 def damage(disk: FaultyDisk, directory: str, kind: str, place: float) -> str:
-    """Rot somewhere in a member's files; see `Node.rot`. Returns the path and where."""
+    """Corrupt one of a member's files, and return a description of the path and offset.
+
+    See `Node.rot` for the arguments.
+    """
     names = disk.list(directory) if disk.exists(directory) else []
     if not names:
-        return NOTHING  # since it was wiped
+        return NOTHING  # the disk was wiped
     if kind in ("metadata", "snapshot"):
         chosen = next((name for name in names if name.startswith("metadata")), "")
         if kind == "snapshot":  # the newest
@@ -424,8 +446,10 @@ def damage(disk: FaultyDisk, directory: str, kind: str, place: float) -> str:
 
 
 def proven_end(data: bytes) -> int:
-    """Find where, in these bytes of a segment, the last record ends that the header or a later record calls durable; 0
-    for a segment that is damaged already."""
+    """Return the end offset of the last record that the segment's header or a later record declares durable.
+
+    Return 0 if the segment is already corrupt.
+    """
     try:
         header = decode_segment_header(data, "")
     except CorruptionError:
@@ -436,7 +460,7 @@ def proven_end(data: bytes) -> int:
 
 
 def _records(data: bytes) -> Iterator[tuple[Header, int]]:
-    """Yield the sound records from the first on, and where each ends."""
+    """Yield the header and end offset of each record in a segment, up to the first invalid record."""
     offset = SEGMENT_HEADER_BYTES
     while True:
         try:

@@ -1,7 +1,7 @@
-"""Faults that keep members away until the verdict: repairing the cluster does not end them, `Hindrances.end` does.
+"""Permanent faults, which keep members unavailable even after the cluster is healed.
 
-A cluster must work without a minority of its members. So some may stay hindered while everything else is repaired and
-the verdict is reached.
+A cluster must work without a minority of its members. Some members may therefore stay faulty while everything else is
+repaired and the final checks run. Only `PermanentFaults.end` removes these faults.
 """
 
 import enum
@@ -11,31 +11,32 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from copycat.testing.simulator.cluster import SimulatedCluster
 
-SLOW_SECONDS = (0.5, 3.0)  # for each job of a disk
-FREE_BYTES = 1000  # on a disk that is full: less than any snapshot
-AWAY_SECONDS = 10.0  # a member with a full disk is cut off so long: then it lacks what the others have truncated
-AGAIN_SECONDS = 3.0  # after which a process that ended is started again, as by a supervisor
+SLOW_SECONDS = (0.5, 3.0)
+FREE_BYTES = 1000  # smaller than any snapshot
+# A member with a full disk is first isolated for this long, so that it misses entries that the others compact.
+AWAY_SECONDS = 10.0
+AGAIN_SECONDS = 3.0  # a process that has exited is restarted after this delay, as by a supervisor
 
 
 class Hindrance(enum.StrEnum):
-    """A hindrance: the way in which a member is of no use."""
+    """The reason why a simulated member is permanently unavailable."""
 
-    DEAD = "dead"  # its machine is gone
-    FULL = "full"  # its disk is, and it has missed something
-    SLOW = "slow"  # its disk is
-    CUT = "cut"  # no link works, in either direction
+    DEAD = "dead"  # its machine has lost power
+    FULL = "full"  # its disk is full, and its log is behind
+    SLOW = "slow"  # its disk is slow
+    CUT = "cut"  # it is partitioned from all hosts, in both directions
 
 
 class Hindrances:
-    """The members of a cluster that are hindered for good, and how."""
+    """Tracks and applies the permanent faults of a simulated cluster's members."""
 
     def __init__(self, cluster: "SimulatedCluster") -> None:
         self.members: dict[str, Hindrance] = {}
         self._cluster = cluster
-        self._cuts: dict[str, Callable[[], object]] = {}  # by member, what mends it
+        self._cuts: dict[str, Callable[[], object]] = {}
 
     def begin(self, hindrance: Hindrance, *names: str) -> None:
-        """From now on these are hindered."""
+        """Apply a permanent fault to the named members."""
         cluster = self._cluster
         loop = self._cluster.loop
         for name in names:
@@ -46,7 +47,7 @@ class Hindrances:
             self._hinder(name, is_cut=hindrance in (Hindrance.FULL, Hindrance.CUT))
 
     def renew(self) -> None:
-        """All has been mended: but not this."""
+        """Apply the permanent faults again after the cluster was healed."""
         for name in self.members:
             self._hinder(name, is_cut=name in self._cuts)
 
@@ -56,7 +57,7 @@ class Hindrances:
         node = self._cluster.nodes[name]
         if is_cut:
             others = [other for other in (*cluster.nodes, *cluster.hosts) if other != name]
-            # With a disk that is full it lacks everything when it is back, and nothing is on its way to it.
+            # For a full disk, reset the connections, so that no data is still in flight to the member when it returns.
             self._cuts[name] = cluster.partition([name], others, refusing=hindrance is Hindrance.FULL)
         if hindrance is Hindrance.DEAD:
             cluster.crash(name, power=True)
@@ -66,14 +67,14 @@ class Hindrances:
             node.disk_seconds = SLOW_SECONDS
 
     def end(self) -> None:
-        """Hinder no member any more, once the cluster is healed."""
+        """Drop all permanent faults, so that the next `heal` of the cluster removes their effects."""
         for name in self.members:
             self._cluster.nodes[name].is_away = False
         self.members.clear()
         self._cuts.clear()
 
     def _come_back(self, name: str) -> None:
-        """Bring the member back, with a disk that is full; and again, whenever its process has ended for that."""
+        """Reconnect a member whose disk is full, and keep restarting it whenever its process exits."""
         cluster = self._cluster
         loop = self._cluster.loop
         if self.members.get(name) is not Hindrance.FULL or cluster.nodes[name].has_left:
@@ -82,5 +83,5 @@ class Hindrances:
             mend()
         if not cluster.nodes[name].is_up:
             cluster.start(name)
-            cluster.nodes[name].disk.free_bytes = FREE_BYTES  # which ended with the process
+            cluster.nodes[name].disk.free_bytes = FREE_BYTES  # the limit was cleared when the process exited
         loop.call_at_true(loop.now + AGAIN_SECONDS, self._come_back, name)

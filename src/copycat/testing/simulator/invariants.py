@@ -1,12 +1,12 @@
-"""Invariants of a cluster, which must hold at every moment: `Invariants` sees every step of all members.
+"""Checks of the safety invariants that a simulated cluster must satisfy after every step of every member.
 
-Each member has a `MemberWatch` while it runs. That shows every step to the other watches: `Watch` compares one member
-with what it was a step ago; `ClusterWatch`, `MembershipWatch` and `ReadWatch` see all members at once, which only a
-test can. A `Word` is what a member must remember when it starts again.
+Each running member has a `MemberObserver`, which passes every step to the checkers. `StepChecker` compares a member
+with its state one step earlier. `ClusterChecker`, `MembershipChecker` and `ReadChecker` compare all members, which only
+a test can do. `DurablePromises` records the state that a member must still have after a restart.
 
-What is looked at in every step calls nothing but to raise: such calls were a fifth of a simulation.
+The checks that run on every step use `if ...: raise` instead of `check()`, whose calls took a fifth of the run time.
 
-Names and numbers are those of reliability §1.
+The names and numbers of the invariants are those of reliability §1.
 """
 
 from bisect import bisect_right, insort
@@ -48,21 +48,23 @@ from copycat.testing.simulator.loop import Host
 from copycat.testing.simulator.marks import Marks
 from copycat.testing.state_dump import ReplicaDump, dump_replica, replica_differences
 
-LOG_NAME = "copycat"  # of every member, in its directory
+LOG_NAME = "copycat"  # the name of the log in each member's data directory
 COMPARE_EVERY = 128
-"""How many blocks apart the members' whole state is compared, which is dear. What each block does is always."""
+"""The number of blocks between the expensive comparisons of full states. Outcomes are compared for every block."""
 
 REPLAYED_BLOCKS = 32
-"""The number of blocks for which a state that was restored from a snapshot follows the member that took it."""
+"""The number of blocks that are applied to a restored snapshot, to compare it with the member that took it."""
 
 
 class Invariants:
-    """Looks at every step of every member, over all their lives.
+    """Checks every step of every member against the safety invariants, across restarts.
+
+    A violation raises InvariantError inside the offending member, which stops that member.
 
     Attributes:
-        replays_snapshots: whether each snapshot is restored at once, and must apply the next blocks as its member does.
-            Otherwise only the few snapshots from which a member happens to restart are tested in that way.
-        marks: what was brought about. Raises InvariantError within the member that breaks a rule, which halts it.
+        replays_snapshots: Whether each snapshot is restored immediately, and must then apply the next blocks exactly as
+            its member does. Otherwise only the few snapshots from which a member happens to restart are tested.
+        marks: The rare situations that the simulation has reached.
     """
 
     def __init__(self) -> None:
@@ -74,16 +76,17 @@ class Invariants:
         self.steps = 0
         self.states_compared = 0
         self.snapshots_compared = 0
-        self.on_expired: Callable[[int], object] = lambda _session: None  # told once of each
-        self.ended: set[int] = set()  # the sessions whose end some member has applied; only tested
-        self.levels: Mapping[str, int] = {}  # as they were raised last
-        self.on_raised: Callable[[Mapping[str, int]], object] = lambda _levels: None  # told once of each
-        self._raised: set[int] = set()  # at which indices, of the ends of blocks; only tested
+        self.on_expired: Callable[[int], object] = lambda _session: None  # called once per session
+        self.ended: set[int] = set()  # never iterated, so the order does not matter
+        self.levels: Mapping[str, int] = {}  # the most recently raised feature levels
+        self.on_raised: Callable[[Mapping[str, int]], object] = lambda _levels: None  # called once per raise
+        self._raised: set[int] = set()  # last indices of blocks, never iterated
         self._words: dict[str, Word] = {}
-        self._effects: dict[int, tuple[int, str]] = {}  # last index of a block -> what applying it did, who did first
-        self.are_mixed = False  # members may be of several releases, whose objects are not alike
+        # By the last index of each block: the digest of its outcomes, and the first member that applied it.
+        self._effects: dict[int, tuple[int, str]] = {}
+        self.are_mixed = False  # members may run different releases, whose objects are not comparable
         self._states: dict[int, dict[tuple[type, ...], tuple[ReplicaDump, str]]] = {}  # by index, and classes
-        self._stored: dict[int, tuple[list[Any], str]] = {}  # as snapshots have it
+        self._stored: dict[int, tuple[list[Any], str]] = {}  # the state in snapshot form, by index
         self._snapshots: dict[int, tuple[int, str]] = {}
 
     @property
@@ -92,29 +95,29 @@ class Invariants:
         return self.cluster.leaders
 
     def observer(self, disk: FaultyDisk) -> "MemberWatch":
-        """Make the observer that looks at a member while it runs once, on this disk."""
+        """Create the observer for one run of a member that uses `disk`."""
         return MemberWatch(self, disk)
 
     def word_of(self, member: str) -> "Word":
-        """Return what this member has told others, in all its lives."""
+        """Return the term, vote and log index that a member has acknowledged to its peers, across restarts."""
         return self._words.setdefault(member, Word())
 
     def forget(self, member: str) -> None:
-        """Its directory was put back: it may have less than it has told others."""
+        """Discard a member's recorded promises, because its data directory was rolled back or corrupted."""
         self._words.pop(member, None)
 
     def snapshot_taken(self, member: str, snapshot: SnapshotId, disk: FaultyDisk) -> None:
-        """28: members that take a snapshot at the same index write the same bytes."""
+        """Check invariant 28: members that take a snapshot at the same index write the same bytes."""
         path = f"{member}/{snapshot_file_name(LOG_NAME, snapshot.index, snapshot.term)}"
         if not disk.exists(path):
-            return  # there are newer ones by now
+            return  # newer snapshots have already replaced it
         digest = hash(disk.contents(path))
         known, first = self._snapshots.setdefault(snapshot.index, (digest, member))
         self.snapshots_compared += first != member
         check(known == digest, "28: two members took unlike snapshots", snapshot.index, first, member)
 
     def applied(self, member: str, executor: LogExecutor, block: CommittedBlock, outcomes: Sequence[Outcome]) -> None:
-        """6: members that apply the same block do the same."""
+        """Check invariant 6: members that apply the same block produce the same outcomes."""
         index = executor.applied_index
         for outcome in outcomes:
             if isinstance(outcome, Ended) and outcome.session not in self.ended:
@@ -135,13 +138,16 @@ class Invariants:
             self.compare_state(member, executor)
 
     def compare_state(self, member: str, executor: LogExecutor) -> None:
-        """30: members at the same index are in the same state; down to each object, if the same classes made it."""
+        """Check invariant 30: members at the same applied index have the same state.
+
+        Members that run the same classes are compared object by object.
+        """
         index = executor.applied_index
         state = dump_replica(executor)
         machines = executor.machines
         classes = (type(machines), *(type(host.machine) for host in machines.hosts.values()))
         if self.are_mixed:
-            found = at_once(sections(executor))  # as members do
+            found = at_once(sections(executor))  # the form that members themselves compare
             parts = [record for _, records in found for record in records if record is not NOT_YET]
             stored, first = self._stored.setdefault(index, (parts, member))
             unlike = next((pair for pair in zip_longest(stored, parts) if pair[0] != pair[1]), None)
@@ -154,31 +160,32 @@ class Invariants:
 
 
 class MemberWatch(Observer):
-    """Looks at one member from its start to its end, as its server's `observer`."""
+    """The server observer that checks the invariants during one run of a member."""
 
     def __init__(self, invariants: Invariants, disk: FaultyDisk) -> None:
         self._all = invariants
         self._disk = disk
         self._core = Watch()
-        self._before: tuple[object, int] = (None, 0)  # role and term before the step that is being taken
-        self._restored: LogExecutor | None = None  # from this member's latest snapshot
+        self._before: tuple[object, int] = (None, 0)
+        self._restored: LogExecutor | None = None  # restored from this member's latest snapshot
         self._blocks_to_replay = 0
 
     def began(self, driver: Driver) -> None:
-        """Check that a member which begins remembers what it has told others."""
+        """Check that a starting member still has the state that it acknowledged before the restart."""
         raft = driver.raft
         self._core.term, self._core.vote, self._core.log_time = raft.term, raft.vote, raft.log_time
         self._all.word_of(raft.member_id).check(raft)
         self._all.marks.began(raft, getattr(driver.log, "torn_path", None))
         if driver.executor.applied_index:
-            self._all.compare_state(raft.member_id, driver.executor)  # 27: what it begins with was a state once
+            # Invariant 27: the recovered state equals an earlier state at the same index.
+            self._all.compare_state(raft.member_id, driver.executor)
 
     def stepping(self, driver: Driver, events: Sequence[Event]) -> None:
-        """Notes what is so before a step."""
+        """Record the member's role and term, and inspect the events, before a step of the Raft core."""
         raft = driver.raft
         self._before = (raft.role, raft.term)
         self._all.marks.stepping(raft, events)
-        if getattr(driver, "is_scanning", False):  # members of earlier releases do not say
+        if getattr(driver, "is_scanning", False):  # earlier releases lack this attribute
             self._all.marks.reach("a scan of the state took several event-loop iterations")
             if driver.snapshots.taker.is_due(driver.now_ms(), driver.executor.applied_index):
                 self._all.marks.reach("a snapshot fell due during another scan")
@@ -188,7 +195,7 @@ class MemberWatch(Observer):
                 self._all.snapshot_taken(raft.member_id, event.snapshot, self._disk)
 
     def stepped(self, driver: Driver, effects: Sequence[Effect]) -> None:
-        """Checks a step of the core."""
+        """Check the invariants after a step of the Raft core."""
         raft = driver.raft
         every = self._all
         every.marks.stepped(raft, *self._before, effects)
@@ -196,7 +203,7 @@ class MemberWatch(Observer):
             if isinstance(effect, InstallSnapshot) and isinstance(effect.state, LogExecutor):
                 if driver.snapshots.taker.is_taking:
                     every.marks.reach("a member continued from its leader's snapshot while it took its own")
-                every.compare_state(raft.member_id, effect.state)  # 27: as at a start
+                every.compare_state(raft.member_id, effect.state)  # invariant 27, as in `began`
         self._core.check(raft, effects)
         every.cluster.check(raft, effects)
         every.membership.check(raft, effects)
@@ -209,7 +216,7 @@ class MemberWatch(Observer):
         every.steps += 1
 
     def applied(self, driver: Driver, block: CommittedBlock, outcomes: Sequence[Outcome]) -> None:
-        """Compares what a block did here with what it did elsewhere."""
+        """Compare the outcomes of a block on this member with its outcomes on the other members."""
         raft = driver.raft
         host = Host.current()
         if host is not None and 1000 * (host.free_at - host.loop.now) > raft.config.election_timeout_ms:
@@ -221,7 +228,7 @@ class MemberWatch(Observer):
             self._replay(raft.member_id, block)
 
     def _replay(self, member: str, block: CommittedBlock) -> None:
-        """6: a state that was restored from a snapshot applies a block as the member that took the snapshot does."""
+        """Check invariant 6: a restored snapshot applies a block exactly like the member that took the snapshot."""
         restored = self._restored
         if restored is None or restored.applied_index + 1 != block.first_index:
             self._blocks_to_replay = 0  # a leader's snapshot has replaced the member's state
@@ -232,7 +239,7 @@ class MemberWatch(Observer):
         self._all.applied(f"a snapshot of {member}", restored, block, outcomes)
 
     def captured(self, driver: Driver) -> None:
-        """Keeps this state, so that members which begin with the snapshot can be compared."""
+        """Record the state that a snapshot captured, for comparison with members that later restore the snapshot."""
         self._all.compare_state(driver.raft.member_id, driver.executor)
         if self._all.replays_snapshots:
             self._restored = driver.snapshots.receiver._make_executor()
@@ -242,19 +249,20 @@ class MemberWatch(Observer):
             self._all.marks.reach("a snapshot was taken during a mass expiry")
 
     def answering(self, driver: Driver, consistency: int) -> None:
-        """12: who answers by its lease has applied everything for which a client was answered."""
+        """Check invariant 12: a leader that serves a lease read has applied every acknowledged write."""
         if consistency != ConsistencyLevel.LINEARIZABLE_LEASE:
             return
         try:
             self._all.reads.at_once(driver.raft, driver.executor.applied_index)
-        except InvariantError as error:  # outside of a turn, where it would only cost the client its connection
+        # Outside a Raft step, raising would only close the client's connection, so fail the member too.
+        except InvariantError as error:
             driver.fail(error)
             raise
 
 
 @dataclass(slots=True)
 class Watch:
-    """Compares a member with what it was a step ago."""
+    """Checks each Raft step of one member against the member's state after the previous step."""
 
     term: int = 0
     vote: str = ""
@@ -264,7 +272,7 @@ class Watch:
     match: dict[str, int] = field(default_factory=dict)
 
     def check(self, raft: Raft, effects: Iterable[Effect]) -> None:
-        """Raise InvariantError when state, change of state or an effect is impossible."""
+        """Raise InvariantError if the member's state, its change since the last step, or an effect is invalid."""
         term = raft.term
         vote = raft.vote
         role = raft.role
@@ -341,20 +349,20 @@ class Watch:
 
 @dataclass(slots=True)
 class ClusterWatch:
-    """Remembers, over the life of a test, who led each term, who voted for whom, and what was committed."""
+    """Checks invariants across members by recording every leader, vote and committed entry of a test."""
 
     leaders: dict[int, str] = field(default_factory=dict)
     votes: dict[tuple[str, int], str] = field(default_factory=dict)
     committed: dict[int, tuple[int, int]] = field(default_factory=dict)  # end of a block -> (term, chain)
     ends: list[int] = field(default_factory=list)  # the keys of `committed`, in order of discovery
-    # The latest term with a leader, and how many of `ends` its log was seen to hold.
+    # The latest term with a leader, and how many of `committed_indices` were verified in that leader's log.
     looked_at: tuple[int, int] = (0, 0)
-    # How far each member was seen to have committed: below nothing of its log changes without a Truncate, which Watch
-    # refuses there.
+    # The commit index at which each member was last checked. The log below it can change only through a Truncate, which
+    # StepChecker rejects.
     compared: dict[int, tuple[Raft, int]] = field(default_factory=dict)
 
     def check(self, raft: Raft, effects: Iterable[Effect]) -> None:
-        """1: one leader a term; 2: one vote a term; 4, 5, 6: what is committed stands in each later leader's log."""
+        """Check election safety (invariant 1), one vote per term (2), and leader completeness (4, 5 and 6)."""
         if isinstance(raft.role, Leader):
             known = self.leaders.setdefault(raft.term, raft.member_id)
             if known != raft.member_id:
@@ -369,7 +377,7 @@ class ClusterWatch:
         if compared is not None and compared[0] is raft and compared[1] == raft.commit_index:
             return
         self.compared[id(raft)] = (raft, raft.commit_index)
-        # Also of an index long known: that its second holder has the same there is the point.
+        # Compare known indices too: every member must have committed the same entry there.
         end = raft.log.boundary_at_or_below(raft.commit_index)
         position = (raft.log.term_at(end) or 0, raft.log.chain_at(end) or 0)
         if end not in self.committed:
@@ -378,10 +386,13 @@ class ClusterWatch:
         check(known_position == position, "6: two members committed different entries", end)
 
     def _check_completeness(self, raft: Raft, since: int) -> None:
-        """A leader's log only grows: what it was seen to hold it holds."""
+        """Check that the leader's log contains the committed entries, skipping the first `since` of them.
+
+        The skipped entries were verified earlier, and a leader's log is append-only.
+        """
         for index in self.ends[since:]:
             if index < raft.log.base_index:
-                continue  # a snapshot stands for it, whose last entry is compared
+                continue  # covered by a snapshot, whose last entry is compared instead
             term, chain = self.committed[index]
             check(raft.log.term_at(index) == term, "5: a leader lacks a committed entry", index)
             check(raft.log.chain_at(index) == chain, "4: a leader holds another entry", index)
@@ -390,36 +401,40 @@ class ClusterWatch:
 
 @dataclass(slots=True)
 class MembershipWatch:
-    """Remembers all lists of members that ever stood in a log; from the first step of a cluster on.
+    """Checks membership changes by recording every configuration that was ever appended to a log.
 
-    `cluster` sees each step first.
+    It must see the cluster from its first step on, and `cluster` must check each step before it does.
     """
 
     cluster: ClusterWatch
     lists: dict[tuple[int, int], bytes] = field(default_factory=dict)  # by index and term of their entries
-    places: list[tuple[int, int]] = field(default_factory=list)  # the keys of `lists`, sorted
+    places: list[tuple[int, int]] = field(default_factory=list)  # the keys of `configurations`
 
     def check(self, raft: Raft, effects: Iterable[Effect]) -> None:
-        """9: who takes part; 36: and has a vote."""
+        """Check the invariants on configuration changes (9) and on who may elect a leader (36)."""
         for effect in effects:
             if isinstance(effect, Store) and effect.kind in CARRY_MEMBERSHIP:
                 self._note_list(raft, effect)
             elif isinstance(effect, RoleChanged) and effect.role == "leader":
-                self._check_election(raft, effect.term)  # in which it may be no more
+                self._check_election(raft, effect.term)  # the member may already be in a later term
         self._check_list(raft)
 
     def _check_election(self, raft: Raft, term: int) -> None:
-        """36: those who vote, and they alone, elect."""
+        """Check invariant 36: a leader is elected by a quorum of the voters, not counting learners."""
         name = raft.member_id
         voters = raft.membership.active
         granted = [voter for voter in voters if voter == name or self.cluster.votes.get((voter, term)) == name]
         check(len(granted) >= majority(len(voters)), "36: elected without a majority of the voters", name, granted)
 
     def _note_list(self, raft: Raft, effect: Store) -> None:
-        """9: one change at a time, and none before something of the leader's own term is committed."""
+        """Record a new configuration, and check invariant 9.
+
+        Only one change may be in flight, and only after the leader has committed an entry of its own term.
+        """
         self.lists[effect.first_index, effect.term] = effect.body
         insort(self.places, (effect.first_index, effect.term))
-        if effect.kind == BlockKind.CONFIGURE and effect.term == raft.term:  # else it was deposed in the same step
+        # A different term means that the leader was deposed in the same step.
+        if effect.kind == BlockKind.CONFIGURE and effect.term == raft.term:
             term = raft.log.term_at(raft.commit_index)
             check(
                 term == effect.term, "9: a change before anything of the own term was committed", raft.member_id, term
@@ -428,7 +443,7 @@ class MembershipWatch:
             check(len(possible) <= 2, "9: two changes of members at a time", raft.member_id, effect.first_index)
 
     def _check_list(self, raft: Raft) -> None:
-        """9: in force is the latest list in the log, be it certain or not."""
+        """Check invariant 9: a member uses the latest configuration in its log, whether or not it is committed."""
         membership = raft.membership
         log = raft.log
         index = membership.index
@@ -441,33 +456,33 @@ class MembershipWatch:
 
 
 class ReadWatch:
-    """The watch over reads: what is committed anywhere, and applied by any leader, while they arrive and are
-    answered.
+    """Checks that reads are linearizable, by tracking the highest committed and applied indices of the cluster.
 
-    What a linearizable read must show is committed somewhere when it arrives. Its server may not know that yet, or no
-    longer: then it must find that out before it answers, and the index it answers from shows whether it has. So a
-    leader that was replaced is found out by any read, even if nothing was written since.
+    A linearizable read must reflect every entry that was committed on any member when the read arrived. The server may
+    not know about those entries, and must find out before it responds. Its read index shows whether it did. Any read
+    therefore exposes a deposed leader, even if nothing has been written since.
     """
 
     def __init__(self) -> None:
         self.checked = 0
         self._committed = 0
-        self._led = 0  # the last index that a leader applied
-        self._asked: dict[int, tuple[object, int]] = {}  # by identity: a read that waits, and what it must show
+        self._led = 0
+        # By the `id` of its token: each pending read, and the highest commit index when it arrived.
+        self._asked: dict[int, tuple[object, int]] = {}
 
     @property
     def acknowledged_index(self) -> int:
-        """The highest index for which a leader may have answered a client."""
+        """The highest log index whose result a leader may have sent to a client."""
         return self._led
 
     def stepping(self, events: Iterable[Event]) -> None:
-        """A member is about to take these in."""
+        """Record the cluster's highest commit index for each read request in `events`."""
         for event in events:
             if isinstance(event, ReadRequested):
                 self._asked[id(event.token)] = (event.token, self._committed)
 
     def stepped(self, raft: Raft, effects: Iterable[Effect]) -> None:
-        """11: a read shows all that was committed when it arrived."""
+        """Check invariant 11: a read reflects every entry that was committed when the read arrived."""
         for effect in effects:
             if isinstance(effect, ReadReady):
                 for token in effect.tokens:
@@ -487,12 +502,12 @@ class ReadWatch:
             self._committed = raft.commit_index
 
     def applied(self, raft: Raft, index: int) -> None:
-        """A member has applied so far, and may answer for it if it leads."""
+        """Record a member's applied index if it is the leader, which may then acknowledge entries up to that index."""
         if raft.is_leader:
             self._led = max(self._led, index)
 
     def at_once(self, raft: Raft, applied_index: int) -> None:
-        """12: who answers by its lease has applied everything for which a client was answered."""
+        """Check invariant 12: a leader that serves a lease read has applied every acknowledged write."""
         self.checked += 1
         check(
             applied_index >= self._led,
@@ -505,15 +520,14 @@ class ReadWatch:
 
 @dataclass(slots=True)
 class Word:
-    """The word of a member: what it has told others that it holds, and no crash may take back: a term, a vote in it, a
-    place in the log up to which it is durable."""
+    """The term, vote and durable log index that a member has reported to its peers, and must not lose in a crash."""
 
     term: int = 0
     vote: str = ""
     match_index: int = 0
 
     def note(self, raft: Raft, effects: Iterable[Effect]) -> None:
-        """Note what it says in these effects of a step."""
+        """Update the promises from the messages that the member sends in one step."""
         for effect in effects:
             if isinstance(effect, Truncate):
                 self.match_index = min(self.match_index, effect.index)
@@ -534,10 +548,10 @@ class Word:
             self.match_index = max(self.match_index, min(raft.durable_index, raft.commit_index))
 
     def check(self, raft: Raft) -> None:
-        """Check that a member which has started again remembers."""
+        """Check that a restarted member still has the term, vote and log entries that it promised."""
         check(raft.term >= self.term, "2: a term was forgotten", raft.member_id, self.term, raft.term)
         if self.vote and raft.term == self.term:
             check(raft.vote == self.vote, "2: a vote was forgotten", raft.member_id, self.term, self.vote, raft.vote)
-        if not isinstance(raft.role, Recovering):  # which knows that its log has a hole
+        if not isinstance(raft.role, Recovering):  # a recovering member knows that its log has a gap
             held = raft.log.last_index
             check(held >= self.match_index, "7: durable entries were lost", raft.member_id, self.match_index, held)

@@ -1,13 +1,14 @@
-"""An event loop in virtual time, and the hosts that share it.
+"""An event loop that runs in virtual time, and the simulated hosts that share it.
 
-Nothing waits: when no callback is ready, time jumps to the next timer. So an hour takes only as long as the work in it,
-and nothing depends on the outside: no socket, no thread, no clock. The same program does the same again.
+The loop never sleeps: when no callback is ready, time jumps to the next timer. A simulated hour therefore takes only as
+long as the work done in it. The loop uses no real sockets, threads or clocks, so a program behaves identically on every
+run.
 
-A `Host` is a computer within the loop. Every callback, timer and task inherits the context of the one that made it, so
-whatever begins on a host stays there. A host can be paused, suspended or killed as a whole, and has its own clock.
+A `Host` is a simulated computer on the loop. Every callback, timer and task inherits the context of its creator, so
+work that starts on a host stays on that host. A host has its own clock, and can be paused, suspended or killed.
 
-Two more things make a simulation repeatable: all randomness comes from one seed, by `Streams`; and one number, that of
-a `Trace`, sums up what happened.
+Two more classes make a simulation reproducible. `RandomStreams` derives all randomness from one seed, and `Trace`
+summarizes all events in one hash.
 """
 
 import asyncio
@@ -31,44 +32,50 @@ T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 STILL_MAX = 200_000
-"""How many callbacks may run without time going on: more, and they never stop."""
+"""The number of callbacks that may run at one virtual instant before the loop reports an infinite loop."""
 
 _HOST: "ContextVar[Host | None]" = ContextVar("copycat_simulated_host", default=None)
 
 
 class VirtualLoopError(UsageError, RuntimeError):
-    """A program asked for what virtual time has not: a socket, a thread, or an end to waiting for nothing."""
+    """A program on a VirtualLoop deadlocked, looped forever, or tried to use a real socket or thread."""
 
 
 class VirtualLoop(asyncio.BaseEventLoop):
-    """An event loop whose seconds cost nothing: `asyncio.Runner(loop_factory=VirtualLoop)`.
+    """An event loop that runs in virtual time: `asyncio.Runner(loop_factory=VirtualLoop)`.
 
-    Raises VirtualLoopError when nothing will ever happen, naming the tasks that wait; when callbacks follow one another
-    without end and no time passes; and for whatever would reach outside.
+    Raises:
+        VirtualLoopError: If all tasks wait and no timer is pending (the message names the tasks), if callbacks run
+            endlessly without time advancing, or if the program tries to use a real socket, thread or subprocess.
     """
 
     def __init__(self) -> None:
         super().__init__()
-        self.now = 0.0  # true time, in seconds since the loop was made; `time` is the running host's idea of it
+        # The true time, in seconds since the loop was created. `time()` returns the current host's clock instead.
+        self.now = 0.0
         self._queue: deque[tuple[asyncio.Handle, Host | None]] = deque()
         self._timers: list[tuple[float, int, asyncio.TimerHandle, Host | None]] = []
         self._numbers = itertools.count()
         self._still = 0
         self._is_stopping = False
         self._thread = threading.get_ident()
-        self.has_failed = False  # by an endless wait or an endless loop: there is no use in waiting for anything
-        self.step_count: StepCount | None = None  # while it is set, it runs the callbacks
+        # Set after a deadlock or an infinite loop, when it is pointless to wait for an orderly shutdown.
+        self.has_failed = False
+        self.step_count: StepCount | None = None  # if set, callbacks are run through it
 
     def time(self) -> float:
-        """Seconds, by the clock of the host this is called on."""
+        """Return the time in seconds, according to the clock of the current host."""
         host = _HOST.get()
         return self.now if host is None else host.clock.monotonic()
 
     def block(self, seconds: float) -> None:
-        """The callback that runs now takes that long, and all others wait. Of one host alone: `Host.block`."""
+        """Simulate that the current callback blocks the whole loop for `seconds`.
+
+        To block only one host, use `Host.block`.
+        """
         self.now += seconds
 
-    # -- what is to come ---------------------------------------------------------------------------------------------
+    # -- scheduling --------------------------------------------------------------------------------------------------
 
     def call_soon(
         self, callback: Callable[[Unpack[Ts]], object], *args: *Ts, context: Context | None = None
@@ -102,7 +109,12 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def call_at_true(
         self, when: float, callback: Callable[[Unpack[Ts]], object], *args: *Ts, on: "Host | None" = None
     ) -> asyncio.TimerHandle:
-        """Call it when `now` is `when`, by no host's clock: on that host, once it runs, or on none."""
+        """Schedule a callback for the true time `when`, regardless of any host's clock.
+
+        Args:
+            on: The host that runs the callback, as soon as that host is running. With None, the callback belongs to no
+                host.
+        """
         if on is None:
             handle = asyncio.TimerHandle(when, callback, args, self, Context())
         else:
@@ -117,7 +129,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         heapq.heappush(self._timers, (when, next(self._numbers), handle, host))
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
-        """Ignore a timer that was cancelled: it is passed over when its time comes."""
+        """Do nothing: a cancelled timer stays in the heap, and is skipped when it is due."""
 
     def create_task(
         self,
@@ -133,7 +145,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
             host.adopt(task)
         return task
 
-    # -- what happens ------------------------------------------------------------------------------------------------
+    # -- running -----------------------------------------------------------------------------------------------------
 
     def run_forever(self) -> None:
         self._thread = threading.get_ident()
@@ -166,7 +178,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
             self._fail(f"{STILL_MAX} callbacks ran and no time passed: {queue[0][0]!r} is next")
         for _ in range(len(queue)):
             handle, host = queue.popleft()
-            # In its own words what `cancelled` and `lets` say: this runs for everything that happens.
+            # The common cases of `cancelled` and `admit_or_defer` are inlined, because this runs for every callback.
             if not handle._cancelled and (host is None or host._state is _RUNNING or host.lets(handle)):
                 if self.step_count is None:
                     handle._run()
@@ -184,7 +196,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
             self._still = 0
 
     def _fail(self, why: str) -> NoReturn:
-        """Stop here. What is cancelled after this has as much time as before to come to an end."""
+        """Abort the loop with VirtualLoopError, and reset the callback counter so that cancelled tasks can clean up."""
         self.has_failed = True
         self._still = 0
         raise VirtualLoopError(why)
@@ -196,13 +208,13 @@ class VirtualLoop(asyncio.BaseEventLoop):
         return f"no callback or timer is left, and these tasks wait: {'; '.join(waiting) or 'none'}"
 
     def take_timers(self, host: "Host") -> list[tuple[float, asyncio.TimerHandle]]:
-        """The timers of one host, each with its time, in order; they are this loop's no longer."""
+        """Remove a host's timers from the loop, and return them as sorted (due time, handle) pairs."""
         taken = sorted(entry[:3] for entry in self._timers if entry[3] is host and not entry[2].cancelled())
         self._timers[:] = [entry for entry in self._timers if entry[3] is not host]
         heapq.heapify(self._timers)
         return [(when, handle) for when, _, handle in taken]
 
-    # -- what there is not -------------------------------------------------------------------------------------------
+    # -- unsupported operations --------------------------------------------------------------------------------------
 
     def run_in_executor(self, *_: Any) -> NoReturn:  # type: ignore[override]  # takes anything
         _refuse("a thread")
@@ -236,17 +248,17 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
 
 class StepCount:
-    """Counts the steps of each callback of some hosts: the lines of Python that it runs, while all others there wait.
+    """Counts the lines of Python that each callback executes on selected hosts.
 
-    Virtual time stands still meanwhile, so nothing else shows a callback that does too much. Counting makes these hosts
-    several times as slow.
+    Virtual time does not advance during a callback, so this is the only way to detect a callback that would block its
+    event loop for too long. Counting makes the selected hosts several times slower.
 
     Args:
-        hosts: their names.
-        left_out: files whose functions do not count, nor what these call.
+        hosts: The names of the hosts to measure.
+        excluded_files: Source files whose functions are not counted, including everything that those functions call.
 
     Attributes:
-        most: of one callback so far.
+        steps_max: The largest number of lines that a single callback has executed so far.
     """
 
     def __init__(self, hosts: Container[str], left_out: Container[str] = ()) -> None:
@@ -254,10 +266,10 @@ class StepCount:
         self._hosts = hosts
         self._left_out = left_out
         self._steps = 0
-        self._is_within = False  # a function that is left out
+        self._is_within = False
 
     def run(self, handle: asyncio.Handle, host: "Host | None") -> None:
-        """Run a callback of this host."""
+        """Run a callback, and count its lines if `host` is one of the measured hosts."""
         before = sys.gettrace()
         self._steps = 0
         if host is not None and host.name in self._hosts:
@@ -300,9 +312,10 @@ _RUNNING = _State.RUNNING
 
 
 class Host:
-    """A computer in a virtual loop, or a process on one. `clock` may outlive it.
+    """A simulated computer or process on a VirtualLoop.
 
-    What is begun here with `call` and `start`, and all that follows from it, belongs to this host.
+    Work that is started with `call` or `start` belongs to this host, and so does every callback and task that the work
+    creates. The `clock` may outlive the host.
     """
 
     def __init__(self, loop: VirtualLoop, name: str, clock: "SimulatedClock | None" = None) -> None:
@@ -311,10 +324,10 @@ class Host:
         self.clock = clock if clock is not None else SimulatedClock(lambda: loop.now)
         self.context = copy_context()
         self.context.run(_HOST.set, self)
-        self.free_at = 0.0  # by true time: when the call that blocks it will have returned
+        self.free_at = 0.0  # the true time at which the current blocking call returns
         self._state = _State.RUNNING
-        self._pauses = 0  # by `pause`
-        self._stops = 0  # for any reason, those included
+        self._pauses = 0  # calls of `pause` that have not been undone
+        self._stops = 0  # active pauses, suspensions and blocking calls
         self._held: list[asyncio.Handle] = []
         self._asleep: list[tuple[float, asyncio.TimerHandle]] = []
         self._tasks: dict[asyncio.Task[Any], None] = {}
@@ -324,7 +337,7 @@ class Host:
 
     @staticmethod
     def current() -> "Host | None":
-        """The host this is called on."""
+        """Return the host on which the calling code runs, or None."""
         return _HOST.get()
 
     @property
@@ -333,7 +346,7 @@ class Host:
 
     @property
     def is_paused(self) -> bool:
-        """Whether `resume` is to be called."""
+        """Whether the host was paused and has not been resumed yet."""
         return self._pauses > 0
 
     @property
@@ -341,34 +354,37 @@ class Host:
         return self._state in (_State.DEAD, _State.BURIED)
 
     def call(self, function: Callable[[Unpack[Ts]], T], *args: *Ts) -> T:
-        """Call it here, now."""
+        """Call `function` immediately, in the context of this host."""
         return self.context.copy().run(function, *args)
 
     def start(self, work: Coroutine[Any, Any, T], *, name: str | None = None) -> "asyncio.Task[T]":
-        """Begin a task here. It never ends if the host dies."""
+        """Start a task on this host. If the host dies, the task never completes."""
         return self.loop.create_task(work, name=name or self.name, context=self.context.copy())
 
     def adopt(self, task: "asyncio.Task[Any]") -> None:
-        """A task began here."""
+        """Track a task of this host until it completes."""
         self._tasks[task] = None
         task.add_done_callback(self._tasks.pop)
 
     def lets(self, handle: asyncio.Handle) -> bool:
-        """Whether a callback of this host may run now; else the host keeps it."""
+        """Return whether this host may run the callback now. If it may not, queue the callback for later."""
         if self._state in (_State.RUNNING, _State.BURIED):
             return True
         self._held.append(handle)
         return False
 
-    # -- what may happen to it ---------------------------------------------------------------------------------------
+    # -- faults ------------------------------------------------------------------------------------------------------
 
     def pause(self) -> None:
-        """Run nothing until `resume`, which is to be called as often. Time goes on: what falls due, waits."""
+        """Stop running callbacks until `resume` has been called once for each `pause`.
+
+        Time keeps advancing. Timers that become due fire after the host is resumed.
+        """
         self._pauses += 1
         self._stand()
 
     def resume(self) -> None:
-        """Undo one `pause`, if there was one: go on where it was."""
+        """Undo one call of `pause`. Do nothing if the host is not paused."""
         if self._pauses:
             self._pauses -= 1
             self._go_on()
@@ -385,7 +401,7 @@ class Host:
             self._release()
 
     def block(self, seconds: float) -> None:
-        """The call that runs here now takes that long, and nothing else runs here meanwhile."""
+        """Simulate a blocking call: no other callback runs on this host for `seconds`."""
         if not self.is_running and self.free_at <= self.loop.now:
             return
         self.clock.be_busy(seconds)
@@ -404,7 +420,7 @@ class Host:
         self._go_on()
 
     def suspend(self, seconds: float) -> None:
-        """Fall asleep for so long, as a laptop does: its monotonic clock and its timers stand still meanwhile."""
+        """Suspend the host for `seconds`, like a sleeping laptop. Its monotonic clock and its timers stop meanwhile."""
         if self.is_dead:
             return
         self._stand()
@@ -421,15 +437,16 @@ class Host:
         self._go_on()
 
     def kill(self) -> None:
-        """End it as `kill -9` does: nothing that is under way here goes on, and no `finally` runs."""
+        """Kill the host like `kill -9`: its tasks never continue, and their `finally` blocks do not run."""
         if not self.is_dead:
             self._state = _State.DEAD
             self.clock.restart()
-            # Held on to, because what is collected runs its `finally` blocks whenever the collector likes.
+            # Keep references to the timers. Otherwise the garbage collector would run the `finally` blocks of their
+            # tasks at an unpredictable time.
             self._held += [handle for _, handle in (*self._asleep, *self.loop.take_timers(self))]
 
     async def bury(self) -> None:
-        """Let what was under way come to an end when all is over, where it can do no harm."""
+        """Kill the host, then cancel its tasks and wait for them. Call this at the end of the simulation."""
         self.kill()
         self._state = _State.BURIED
         self._release()
@@ -444,34 +461,41 @@ class Host:
             self.loop._queue.appendleft((handle, self))
 
 
-EPOCH_MS = 1_767_225_600_000  # 2026-01-01: when every simulation begins, by a clock that is right
+EPOCH_MS = 1_767_225_600_000  # 2026-01-01, the true wall time at which every simulation starts
 
 
 class SimulatedClock:
-    """A `copycat.util.clock.Clock` over the time of a virtual loop. `time` tells that time, in seconds.
+    """An implementation of `copycat.util.clock.Clock` that is driven by a VirtualLoop.
+
+    Changes of the offset or the rate take effect from that moment on. Only the wall clock can go backwards.
 
     Args:
-        offset: how far ahead the wall clock is, in seconds.
-        rate: how many seconds it counts in one; 1.0 is right. What is changed later holds from then on; only the wall
-            clock ever goes back.
+        time: A function that returns the loop's true time, in seconds.
+        offset: How far the wall clock is ahead, in seconds.
+        rate: The speed of the clock relative to true time. An accurate clock has 1.0.
     """
 
     def __init__(self, time: Callable[[], float], *, offset: float = 0.0, rate: float = 1.0) -> None:
         self.offset = offset
         self._time = time
         self._rate = rate
-        self._since = self._counted = time()  # when the rate was set, and what had been counted by then
+        # The true time of the last rate change, and the monotonic reading at that time.
+        self._since = self._counted = time()
         self._asleep = 0.0
-        self._shown_ms = 0  # or rounding would let it fall
-        self._busy_until = 0.0  # when, by the loop's time, the call returns that runs now, or the last one has returned
+        self._shown_ms = 0  # keeps rounding from moving the clock backwards
+        self._busy_until = 0.0  # the true time at which the latest blocking call returns
 
     @property
     def rate(self) -> float:
-        """The seconds that it counts in one."""
+        """The speed of the clock, in clock seconds per true second."""
         return self._rate
 
     def set_rate(self, rate: float) -> None:
-        """Run faster or slower from now on. Raises ValueError unless `rate` is positive."""
+        """Change the speed of the clock from now on.
+
+        Raises:
+            ValueError: If `rate` is not positive.
+        """
         if rate <= 0:
             raise ValueError(f"a clock runs forward: its rate cannot be {rate}")
         now = self._time()
@@ -480,54 +504,55 @@ class SimulatedClock:
         self._rate = rate
 
     def jump(self, seconds: float) -> None:
-        """Set the wall clock forward, or back."""
+        """Move the wall clock forward by `seconds`, or backward if `seconds` is negative."""
         self.offset += seconds
 
     def count_from(self, seconds: float) -> None:
-        """Belong to a machine that has been up for so long. Its wall clock is as right or wrong as before."""
+        """Set the monotonic clock as on a machine that has been up for `seconds`. The wall time does not change."""
         self.offset += self.monotonic() + self._asleep - seconds
         self._counted += seconds - self.monotonic()
         self._asleep = 0.0
 
     def slept(self, seconds: float) -> None:
-        """The host was asleep for the last `seconds`: its monotonic clock stood still meanwhile."""
+        """Record that the host was suspended for the last `seconds`, which the monotonic clock must not count."""
         asleep = seconds * self._rate
         self._counted -= asleep
         self._asleep += asleep
 
     def be_busy(self, seconds: float) -> None:
-        """The call that runs now takes that long. The loop's time goes on only when it has returned."""
+        """Advance this clock by the duration of a blocking call. The loop's time catches up after the call returns."""
         self._busy_until = max(self._time(), self._busy_until) + seconds
 
     def restart(self) -> None:
-        """The busy process is gone: the next one reads this clock for the first time."""
+        """Reset the per-process state of the clock after its process was killed."""
         self._busy_until = 0.0
         self._shown_ms = 0
 
     def monotonic(self) -> float:
-        """Seconds since the start of the simulation, as this host counts them; stands still while it sleeps."""
-        time, busy_until = self._time(), self._busy_until  # no `max`: everything that happens asks for this
+        """Return this host's monotonic time in seconds since the simulation started, excluding suspensions."""
+        time, busy_until = self._time(), self._busy_until  # avoids `max`, because this is a hot path
         return self._counted + ((busy_until if busy_until > time else time) - self._since) * self._rate
 
     def boottime_ms(self) -> int:
-        """Milliseconds, the time asleep included."""
+        """Return the monotonic time in milliseconds, including time spent suspended."""
         self._shown_ms = max(self._shown_ms, int((self.monotonic() + self._asleep) * 1000))
         return self._shown_ms
 
     def wall_ms(self) -> int:
-        """Milliseconds since 1970, as this host believes."""
+        """Return this host's wall time, in milliseconds since 1970."""
         return EPOCH_MS + self.boottime_ms() + round(self.offset * 1000)
 
     def when(self, monotonic: float) -> float:
-        """The loop's time at which this clock will show `monotonic`, if it goes on as it does now."""
-        # A nanosecond more than rounding takes away, or a timer would come too early to find that its time has come.
+        """Return the true time at which this clock will read `monotonic`, assuming that its rate stays the same."""
+        # Add a nanosecond to offset rounding. Otherwise a timer could fire just before its deadline.
         return self._since + (monotonic - self._counted) / self._rate + 1e-9
 
 
 class Streams:
-    """Random generators by name. Each is independent of the others, and the same for the same seed, everywhere.
+    """Named, independent random number generators that are derived from one seed.
 
-    What is drawn from one stream changes nothing in another: a fault more does not reshuffle the workload.
+    A seed produces the same streams on every machine. Drawing from one stream does not affect another, so adding a
+    fault does not change the workload.
     """
 
     def __init__(self, seed: int) -> None:
@@ -535,25 +560,25 @@ class Streams:
         self._streams: dict[str, random.Random] = {}
 
     def __getitem__(self, name: str) -> random.Random:
-        """The stream of this name: the same object at every call."""
+        """Return the generator with this name, creating it on first use."""
         stream = self._streams.get(name)
         if stream is None:
-            # Text is hashed by SHA-512 there, not by `hash`: PYTHONHASHSEED has no part in it.
+            # Random hashes a string seed with SHA-512, so PYTHONHASHSEED has no effect.
             stream = self._streams[name] = random.Random(f"{self.seed}/{name}")
         return stream
 
 
 class Trace:
-    """A running hash over everything that happens, in order."""
+    """A running hash of all events of a simulation, in order."""
 
     def __init__(self) -> None:
         self.events = 0
         self._hash = blake2b(digest_size=16)
 
     def record(self, time: float, what: str, *facts: object, data: bytes = b"") -> None:
-        """Record that this happened at that time. `facts` are text and numbers."""
+        """Add an event and its time to the hash. `facts` must be strings or numbers."""
         self.events += 1
-        # Of `data` a checksum, for there may be much of it, which takes the hash four times as long.
+        # Hash only a checksum of `data`, which can be large. Hashing all of it would take four times as long.
         self._hash.update(f"{time!r} {what} {facts!r} {len(data)} {crc32(data)}\n".encode())
 
     @property

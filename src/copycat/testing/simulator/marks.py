@@ -1,9 +1,9 @@
-"""Marks: rare situations that a run of many seeds must have reached.
+"""Coverage marks: rare situations that a run of many seeds must reach at least once.
 
-A seed that fails has found a bug. Seeds that pass prove something only if they reached the places where bugs are. So
-each such place has a mark, and if a run of many seeds misses one, the tests fail.
+A failing seed has found a bug, but passing seeds prove something only if they reached the situations in which bugs
+hide. Each such situation has a mark, and the tests fail if a run of many seeds misses a mark.
 
-Marks follow from what members and clients do; the product knows nothing of them.
+Marks are derived by observing members and clients. The production code does not know about them.
 
 Source: reliability §3 (the `sometimes` marks of FoundationDB).
 """
@@ -94,7 +94,7 @@ MARKS: Final = (
     "one member held a level back",
 )
 
-MANY = 500  # members that have left
+MANY = 500
 MUCH_BYTES = 1 << 19
 
 TELLING: Final[dict[type[Effect], str]] = {
@@ -104,31 +104,31 @@ TELLING: Final[dict[type[Effect], str]] = {
     ReadRefused: "a read was refused by who no longer leads",
     ProposalRefused: "a proposal was refused by who no longer leads",
 }
-"""What these effects say, whatever is in them."""
+"""The coverage mark that each of these effect types reaches, regardless of the effect's fields."""
 
 ENDS: Final = {End.EXPIRED: "a session expired", End.UNREGISTERED: "a session ended in order"}
 
 
 class Marks:
-    """Counts, for one simulation, how often each of MARKS was reached."""
+    """Counts how often one simulation reached each coverage mark in MARKS."""
 
     def __init__(self) -> None:
         self.reached: Counter[str] = Counter()
-        self.messages: Counter[str] = Counter()  # that members received of one another, by kind
+        self.messages: Counter[str] = Counter()  # messages received between members, by type
         self._sent_up_to: dict[tuple[int, str], int] = {}  # by term and member
-        self._servers: dict[str, str] = {}  # of each client, the one it spoke to last
-        self._certain: tuple[int, Configuration | None] = (0, None)  # at which index
-        self._expired: set[str] = set()  # clients without a session, after a first one
-        self._heirs: dict[str, str | None] = {}  # of each leader, who was to lead next
-        self._config: RaftConfig | None = None  # of the member that began first
+        self._servers: dict[str, str] = {}
+        self._certain: tuple[int, Configuration | None] = (0, None)  # with its log index
+        self._expired: set[str] = set()  # clients that lost a session and have no new session yet
+        self._heirs: dict[str, str | None] = {}
+        self._config: RaftConfig | None = None
         self.is_away: Callable[[str], bool] = lambda _member: False
 
     def reach(self, mark: str) -> None:
-        """One of MARKS was reached."""
+        """Count one occurrence of a coverage mark, which must be in MARKS."""
         self.reached[mark] += 1
 
     def stepping(self, raft: Raft, events: Iterable[Event]) -> None:
-        """A member is about to take these in."""
+        """Count the messages and coverage marks in the events that a member is about to process."""
         for event in events:
             if isinstance(event, Received):
                 self.messages[type(event.message).__name__] += 1
@@ -139,11 +139,11 @@ class Marks:
                 self.reach("a hole was refilled")
 
     def stepped(self, raft: Raft, was: object, term: int, effects: Sequence[Effect]) -> None:
-        """A member has taken a step.
+        """Count the coverage marks in the effects of a member's Raft step.
 
         Args:
-            was: its role before
-            term: its term before.
+            previous_role: The member's role before the step.
+            term: The member's term before the step.
         """
         self._led(raft)
         before: Effect | None = None
@@ -171,7 +171,7 @@ class Marks:
                     return
 
     def _led(self, raft: Raft) -> None:
-        """Compares whom this leader wanted to lead next with whom it wants now."""
+        """Count a coverage mark if the member has abandoned a leadership transfer and is still the leader."""
         heir = raft.role.successor if isinstance(raft.role, Leader) else None
         before = self._heirs.get(raft.member_id)
         if before is not None and heir is None and raft.is_leader:
@@ -213,7 +213,7 @@ class Marks:
                 self.reach("an election was won early, on evidence")
 
     def began(self, raft: Raft, torn_path: str | None) -> None:
-        """A member starts, from what its disk holds."""
+        """Count the coverage marks in the state that a starting member has recovered from its disk."""
         self._config = self._config if self._config is not None else raft.config
         if raft.config != self._config:
             self.reach("members had settings unlike one another's")
@@ -225,7 +225,7 @@ class Marks:
             self.reach("a member began with a snapshot")
 
     def spoke(self, client: str, server: str) -> None:
-        """Bytes of a client have reached a server."""
+        """Record that a client's data reached `server`, and count a coverage mark if the client switched servers."""
         before = self._servers.get(client)
         if before != server:
             self._servers[client] = server
@@ -233,7 +233,11 @@ class Marks:
                 self.reach("a client changed servers")
 
     def became(self, client: str, state: ClientState, *, shares: bool) -> None:
-        """A client's session stands so now. `shares`: its connection is another client's too."""
+        """Count the coverage marks for a change of a client's session state.
+
+        Args:
+            shares: Whether the client shares its connection with another client.
+        """
         if shares:
             self.reach("clients shared a connection")
         if state is ClientState.SUSPENDED:
@@ -246,7 +250,7 @@ class Marks:
             self._expired.discard(client)
 
     def applied(self, block: CommittedBlock, outcomes: Sequence[Outcome]) -> None:
-        """A member has applied a block."""
+        """Count the coverage marks in the outcomes of an applied block."""
         kinds = {type(outcome) for outcome in outcomes}
         if Raised in kinds and kinds & {Results, Kept}:
             self.reach("a level rose amid what clients sent")
@@ -259,7 +263,7 @@ class Marks:
                 self._configured(outcome.index, decode_configuration(outcome.body))
 
     def _configured(self, index: int, now: Configuration) -> None:
-        """Compares it with what was certain before: who came, who went, and whose vote."""
+        """Count the members that joined, left, or gained or lost a vote since the previous committed configuration."""
         known, before = self._certain
         if index <= known:
             return

@@ -1,11 +1,11 @@
-"""A network whose links are as bad as real ones: slow, broken, cut, or one-way, by rule and by seed.
+"""A simulated network with slow, broken, partitioned and one-way links, controlled by rules and a seed.
 
-Connections behave like TCP: bytes arrive in order, or the connection ends. So within a connection nothing is lost or
-overtaken. But connections break: in the middle of a frame, with bytes under way that arrive later or never, and often
-only one end notices. What that end sends again, on another connection, arrives twice and in another order. A link that
-is cut silently drops everything until it is repaired.
+Connections behave like TCP: bytes arrive in order, or the connection ends. Within a connection, nothing is lost or
+reordered. But a connection can break in the middle of a frame, bytes in flight may arrive late or never, and often only
+one end notices. Messages that this end resends on a new connection can then arrive twice or out of order. A partitioned
+link silently drops all traffic until it is healed.
 
-The code that runs over sockets encodes, frames and decodes everything that a program sends.
+All messages are encoded, framed and decoded by the same code that is used with real sockets.
 """
 
 import asyncio
@@ -23,33 +23,37 @@ from copycat.io.transport.transport import Accept, DialError, FrameHandler, Prin
 from copycat.testing.simulator.loop import Host, VirtualLoop
 from copycat.util.address import Address
 
-HALF_OPEN_SECONDS = (1.0, 60.0)  # until the end that heard nothing of a broken connection does
+HALF_OPEN_SECONDS = (1.0, 60.0)  # the range of delays before the other end notices a broken connection
 
 REPEAT_SECONDS = 0.2
-"""After which a system says again what was not acknowledged; each time it waits twice as long, up to two minutes.
-Source: Linux, TCP_RTO_MIN and TCP_RTO_MAX in include/net/tcp.h."""
+"""The initial TCP retransmission timeout. It doubles after each attempt, up to two minutes.
+
+Source: Linux, TCP_RTO_MIN and TCP_RTO_MAX in include/net/tcp.h.
+"""
 REPEAT_SECONDS_MAX = 120.0
-GIVE_UP_SECONDS = 30.0  # without an acknowledgement, as TcpTransport asks of its system
+# A connection fails after this long without an acknowledgement. TcpTransport configures real sockets likewise.
+GIVE_UP_SECONDS = 30.0
 
 ADMIN_CERTIFICATE = Principal(Role.USER, "admin", "1")
-"""Who a simulation's clients are, unless they say otherwise."""
+"""The default identity of simulated clients."""
 
-TAKEN_BYTES = 16 << 10  # of which the end that wrote them hears together
+TAKEN_BYTES = 16 << 10  # the sender is notified of consumed bytes in batches of this size
 
-PIECE_SECONDS = 0.05  # a slow link hands over what has come so often
+PIECE_SECONDS = 0.05  # a slow link delivers data at this interval
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LinkRule:
-    """The rule by which a link carries: one direction between two hosts. Times in seconds, chances from 0 to 1, of each
-    write.
+    """The latency, bandwidth and failure rates of a link, which is one direction between two hosts.
+
+    Times are in seconds. Probabilities are from 0 to 1, and apply to each write.
 
     Attributes:
-        latency: from, to.
-        stall: chance that a write, and all behind it, comes `stall_seconds` later, as when packets are lost and sent
-            again.
-        cut: chance that the connection breaks within it.
-        bytes_per_second: None is no limit.
+        latency: The minimum and maximum latency.
+        stall: The probability that a write and all later writes are delayed by `stall_seconds`, as when lost packets
+            are retransmitted.
+        cut: The probability that the connection breaks during a write.
+        bytes_per_second: The bandwidth. None means no limit.
     """
 
     latency: tuple[float, float] = (0.0002, 0.002)
@@ -61,19 +65,22 @@ class LinkRule:
 
 @dataclass(slots=True)
 class Link:
-    """One direction between two hosts: its rule, what hinders it, and what waits for it to be mended."""
+    """The state of one direction between two hosts: its rule, its active faults, and its held-back traffic."""
 
     source: str
     target: str
-    rule: LinkRule | None = None  # None: the network's
+    rule: LinkRule | None = None  # None means the network's default rule
     blocks: int = 0
-    refusals: int = 0  # as often as something refuses whatever would connect
-    free_at: float = 0.0  # when a slow link has carried what it was given
+    refusals: int = 0  # the number of active faults that refuse connections
+    free_at: float = 0.0  # when a slow link finishes transmitting its backlog
     held: list[tuple[int, "Wire", Callable[..., object], tuple[object, ...]]] = field(default_factory=list)
 
 
 def _between(groups: Iterable[Iterable[str]], *, one_way: bool = False) -> list[tuple[str, str]]:
-    """Return who would send to whom across these groups; if `one_way`, from each to those after it."""
+    """Return the (source, target) pairs of hosts that are in different groups.
+
+    With `one_way`, return only the pairs that lead from an earlier group to a later group.
+    """
     sides = [list(group) for group in groups]
     return [
         pair
@@ -87,14 +94,15 @@ def _between(groups: Iterable[Iterable[str]], *, one_way: bool = False) -> list[
 
 
 class SimulatedNetwork:
-    """The links between hosts, made as they are needed. `rule` holds for every link that has none of its own.
+    """A network of simulated hosts, whose links are created on demand.
 
     Args:
-        chooser: what is drawn for delays and faults. on_delivery(source, target, connection, data): told of all that
-            arrives.
+        rng: The source of random delays and faults.
+        rule: The rule for every link that has no rule of its own.
+        on_delivery: Called with (source, target, connection, data) for all data that arrives.
 
     Attributes:
-        faults: how often what happened.
+        faults: The number of times that each type of fault has occurred.
     """
 
     def __init__(
@@ -112,29 +120,36 @@ class SimulatedNetwork:
         self.on_delivery = on_delivery
         self.chooser = chooser
         self._links: dict[tuple[str, str], Link] = {}
-        self._places: dict[Address, Host] = {}  # who listens, or listened last, where
+        self._places: dict[Address, Host] = {}  # the current or most recent listener at each address
         self._wires: dict[Host, dict[Wire, None]] = {}
         self._numbers = 0
         self._sent = 0
-        self._dark: dict[str, None] = {}  # hosts that lost power: nothing answers there, not even with a refusal
+        self._dark: dict[str, None] = {}  # these hosts do not respond, not even with a refusal
 
     def transport(
         self, host: Host, principal: Principal | None = None, *, max_frame: int = MAX_FRAME
     ) -> "SimulatedTransport":
-        """A Transport for programs on `host`; `principal` is what their certificate says, None: they have none."""
+        """Return a Transport for programs on `host`.
+
+        Args:
+            principal: The identity in the programs' certificate, or None if they have no certificate.
+        """
         return SimulatedTransport(self, host, principal, max_frame=max_frame)
 
     # -- links -------------------------------------------------------------------------------------------------------
 
     def link(self, source: str, target: str) -> Link:
-        """The direction from `source` to `target`."""
+        """Return the link from `source` to `target`, creating it if necessary."""
         link = self._links.get((source, target))
         if link is None:
             link = self._links[source, target] = Link(source, target)
         return link
 
     def set_rule(self, rule: LinkRule | None, *pairs: tuple[str, str]) -> None:
-        """Give these directions a rule of their own, or take it away; without any: all of them, for now and later."""
+        """Set the rule of the given (source, target) links, or reset them to the default if `rule` is None.
+
+        Without `pairs`, replace the default rule, and apply it to all existing and future links.
+        """
         for source, target in pairs:
             self.link(source, target).rule = rule
         if not pairs:
@@ -143,16 +158,16 @@ class SimulatedNetwork:
                 link.rule = None
 
     def is_open(self, source: str, target: str) -> bool:
-        """Whether nothing hinders what `source` sends to `target`."""
+        """Return whether the link from `source` to `target` is neither blocked nor refusing connections."""
         link = self.link(source, target)
         return not (link.blocks or link.refusals)
 
     def block(self, source: str, target: str) -> None:
-        """Let nothing through from `source` to `target`, until `unblock`, called as often."""
+        """Drop all traffic from `source` to `target` until `unblock` has been called once for each `block`."""
         self.link(source, target).blocks += 1
 
     def unblock(self, source: str, target: str) -> None:
-        """Undo one `block`. What was held goes on its way, in order, as soon as each connection says it again."""
+        """Undo one `block`. Held-back data is sent in order, at the next retransmission of its connection."""
         link = self.link(source, target)
         link.blocks = max(0, link.blocks - 1)
         if not link.blocks:
@@ -163,15 +178,17 @@ class SimulatedNetwork:
                 self._schedule(link, number, wire, callback, arguments)
 
     def mute(self, source: str, target: str) -> None:
-        """Let nothing through any more on what `source` has dialled to `target` so far, either way, as a firewall does
-        that has forgotten a connection. Others are sound."""
+        """Drop all further traffic, in both directions, on the existing connections from `source` to `target`.
+
+        This simulates a firewall that has lost its connection state. New connections work normally.
+        """
         for wires in self._wires.values():
             for wire in wires:
                 if wire.is_dialled and (wire.host.name, wire.other.host.name) == (source, target):
                     wire.is_mute = wire.other.is_mute = True
 
     def _hold(self, link: Link, number: int, wire: "Wire", *what: Any) -> None:
-        """Hold back what is lost, and will be said again. `what` is the callback and its arguments."""
+        """Queue a delivery on a blocked link until the link is unblocked. `what` is the callback and its arguments."""
         link.held.append((number, wire, *what))
         self._lost(wire)
 
@@ -181,15 +198,15 @@ class SimulatedNetwork:
             self.loop.call_at_true(self.loop.now + GIVE_UP_SECONDS, self._give_up, wire, wire.lost_at)
 
     def _give_up(self, wire: "Wire", lost_at: float) -> None:
-        """The system of the end that sent it does, unless something has come through since."""
+        """Fail the connection at the sending end, unless some of its data has arrived since `lost_at`."""
         if wire.lost_at == lost_at:
             self.faults["connection given up"] += 1
             wire.break_off(TimeoutError("nothing was acknowledged"))
 
     def separate(self, *groups: Iterable[str], one_way: bool = False) -> Callable[[], None]:
-        """Cut groups of hosts off from one another: from the first to the others only, if `one_way`.
+        """Partition groups of hosts from one another, and return a function that heals the partition.
 
-        Returns what mends it.
+        With `one_way`, block only the traffic from each group to the later groups.
         """
         cut = _between(groups, one_way=one_way)
         for source, target in cut:
@@ -203,10 +220,12 @@ class SimulatedNetwork:
         return mend
 
     def refuse(self, *groups: Iterable[str]) -> Callable[[], None]:
-        """Reset every connection between groups of hosts, and refuse others, as a firewall may that rejects: all of
-        these hosts go on, and hear at once that they cannot speak to one another.
+        """Reset all connections between groups of hosts, and refuse new connections, like a rejecting firewall.
 
-        Returns what mends it.
+        The hosts keep running, and notice the failure immediately.
+
+        Returns:
+            A function that heals the partition.
         """
         cut = [self.link(*pair) for pair in _between(groups)]
         for link in cut:
@@ -224,7 +243,7 @@ class SimulatedNetwork:
         return mend
 
     def heal(self) -> None:
-        """Mend every link, and let all of them carry as they do by default."""
+        """Remove all partitions and link faults, and restore the default latency."""
         self.set_rule(replace(self.rule, stall=0.0, cut=0.0, bytes_per_second=None, latency=LinkRule().latency))
         for link in list(self._links.values()):
             link.free_at = 0.0
@@ -235,12 +254,16 @@ class SimulatedNetwork:
     # -- hosts -------------------------------------------------------------------------------------------------------
 
     def listens(self, address: Address, host: Host) -> None:
-        """`host` listens there."""
+        """Record that `host` listens on `address`."""
         self._places[address] = host
 
     def went_down(self, host: Host, *, dark: bool) -> None:
-        """A host died. `dark`: with its machine, so that connections stay open at the other end; else its system closes
-        what it had open."""
+        """Remove the listeners and connections of a host that has died.
+
+        Args:
+            power_lost: Whether the whole machine failed, so that its peers' connections stay half open. Otherwise the
+                operating system resets the connections.
+        """
         if dark:
             self._dark[host.name] = None
         for address, place in self._places.items():
@@ -252,15 +275,17 @@ class SimulatedNetwork:
                 self.carry(wire, wire.other._on_end, ConnectionResetError("the process ended"))
 
     def came_up(self, host: Host) -> None:
-        """Its machine is there again. It knows nothing of the connections it had, and resets them when a host
-        writes."""
+        """Record that a host is powered on again. It resets its former connections when a peer writes to them."""
         self._dark.pop(host.name, None)
 
-    # -- what is under way -------------------------------------------------------------------------------------------
+    # -- traffic -----------------------------------------------------------------------------------------------------
 
     async def dial(self, source: Host, address: Address) -> tuple[Host, LocalServer]:
-        """Find who listens at `address`, after as long as it takes to find out. Raises DialError when that is
-        no host."""
+        """Return the host and server that listen on `address`, after a simulated round trip.
+
+        Raises:
+            DialError: If the connection is refused.
+        """
         answer: asyncio.Future[tuple[Host, LocalServer]] = self.loop.create_future()
         place = self._places.get(address)
         target = place.name if place is not None else str(address)
@@ -290,7 +315,7 @@ class SimulatedNetwork:
         self.loop.call_at_true(self.loop.now + delay, callback, *arguments, on=host)
 
     def connect(self, near: "Wire", far: "Wire") -> None:
-        """Two ends belong together."""
+        """Join two wires into one connection, of which `near` is the initiating end."""
         self._numbers += 1
         for wire in (near, far):
             wire.number = self._numbers
@@ -298,11 +323,11 @@ class SimulatedNetwork:
         near.other, far.other, near.is_dialled = far, near, True
 
     def forget(self, wire: "Wire") -> None:
-        """Forget a wire that has ended."""
+        """Stop tracking a wire that has been closed."""
         self._wires.get(wire.host, {}).pop(wire, None)
 
     def carry(self, wire: "Wire", callback: Callable[..., object], *arguments: object) -> None:
-        """Call the other end of `wire`, after all earlier calls."""
+        """Run `callback` at the other end of `wire`, after the link's delay and after all earlier deliveries."""
         self._sent += 1
         link = self.link(wire.host.name, wire.other.host.name)
         if wire.is_mute:
@@ -313,7 +338,7 @@ class SimulatedNetwork:
             self._schedule(link, self._sent, wire, callback, arguments)
 
     def piece_bytes(self, wire: "Wire") -> int | None:
-        """Return how much a slow link carries at a time; None: whatever is written."""
+        """Return the number of bytes that the wire's link delivers at a time, or None if its bandwidth is unlimited."""
         rule = self.link(wire.host.name, wire.other.host.name).rule or self.rule
         return None if rule.bytes_per_second is None else max(1, int(rule.bytes_per_second * PIECE_SECONDS))
 
@@ -343,8 +368,8 @@ class SimulatedNetwork:
     def _arrive(
         self, link: Link, number: int, wire: "Wire", callback: Callable[..., object], arguments: tuple[object, ...]
     ) -> None:
-        """Deliver what has come to the host, if nothing came between."""
-        if link.blocks:  # since it was sent
+        """Pass a delivery to the target host, unless the link was blocked or the host died while it was in flight."""
+        if link.blocks:  # blocked after the data was sent
             self._hold(link, number, wire, callback, arguments)
             return
         wire.lost_at = None
@@ -359,7 +384,7 @@ class SimulatedNetwork:
     def _hand_over(
         self, link: Link, wire: "Wire", callback: Callable[..., object], arguments: tuple[object, ...]
     ) -> None:
-        """The host runs, and takes it."""
+        """Run a delivery's callback on the receiving host, or reset the connection if that end is closed."""
         data = arguments[0] if arguments and isinstance(arguments[0], bytes) else None
         if data is not None and wire.other.is_over:
             self._reset(wire)
@@ -369,12 +394,12 @@ class SimulatedNetwork:
         callback(*arguments)
 
     def _reset(self, wire: "Wire") -> None:
-        """The other end knows nothing of this connection, and its system says so."""
+        """Send a TCP reset to `wire`, whose peer no longer knows the connection."""
         if not wire.is_over:
             self.carry(wire.other, wire._on_end, ConnectionResetError("the other end is gone"))
 
     def _break(self, link: Link, number: int, wire: "Wire", data: bytes) -> None:
-        """The connection breaks while these bytes are under way."""
+        """Break the connection in a randomly chosen way while `data` is in flight."""
         chooser = self.chooser
         manner = chooser.choice(("lost", "cut within a write", "late", "half open"))
         self.faults[f"connection broken: {manner}"] += 1
@@ -383,7 +408,7 @@ class SimulatedNetwork:
         at = wire.arrival
         if manner == "cut within a write":
             self._arrive_at(at, link, number, wire, other._on_data, (data[: chooser.randrange(len(data))],))
-        elif manner == "late":  # after what is sent again, on another connection
+        elif manner == "late":  # the data arrives after its copy was resent on another connection
             at += chooser.uniform(0.05, 3.0)
             self._arrive_at(at, link, number, wire, other._on_data, (data,))
         elif manner == "half open":
@@ -394,7 +419,7 @@ class SimulatedNetwork:
 
 
 class SimulatedTransport(LocalTransport):
-    """The Transport of one host."""
+    """The Transport that connects one simulated host to a SimulatedNetwork."""
 
     def __init__(
         self, network: SimulatedNetwork, host: Host, principal: Principal | None = None, *, max_frame: int = MAX_FRAME
@@ -443,23 +468,23 @@ class Wire(Pipe):
     def __init__(self, network: SimulatedNetwork, host: Host, protocol: asyncio.Protocol | None, *, peer: str) -> None:
         super().__init__(network.loop, protocol, peer=peer)
         self.host = host
-        self.number = 0  # the connection's
-        self.arrival = 0.0  # of what was sent last
-        self.lost_at: float | None = None  # since when nothing that was sent has arrived
-        self.silent_until = 0.0  # by true time
-        self.is_dialled = False  # by this end
-        self.is_gone = False  # with its host
-        self.is_mute = False  # nothing that is sent arrives
+        self.number = 0
+        self.arrival = 0.0  # when the most recently sent data arrives
+        self.lost_at: float | None = None  # when sent data stopped arriving
+        self.silent_until = 0.0  # in true time
+        self.is_dialled = False
+        self.is_gone = False
+        self.is_mute = False
         self._network = network
-        self._taken = 0  # bytes that the other end does not know of yet
+        self._taken = 0  # consumed here, but not yet reported to the sender
 
     @property
     def is_over(self) -> bool:
-        """Whether no process is at this end any more."""
+        """Whether this end of the connection is closed or its host has died."""
         return self.is_gone or self._lost
 
     def next_repetition(self) -> float:
-        """Return when this end's system says again, next, what was lost."""
+        """Return the time at which TCP would next retransmit this end's lost data."""
         now = self._network.loop.now
         at = now if self.lost_at is None else self.lost_at
         wait = REPEAT_SECONDS
@@ -469,13 +494,13 @@ class Wire(Pipe):
         return at
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        """Send it, in pieces if the link is slow."""
+        """Send `data`, in chunks if the link has limited bandwidth."""
         size = self._network.piece_bytes(self) or len(data)
         for at in range(0, len(data), size):
             super().write(data[at : at + size])
 
     def break_off(self, error: Exception) -> None:
-        """This end hears that the connection is broken."""
+        """Close this end of the connection, and report `error` to its protocol."""
         if not self._closing:
             self._closing = True
             self.host.call(self.loop.call_soon, self._lose, error)
@@ -485,7 +510,7 @@ class Wire(Pipe):
             self._network.carry(self, callback, *arguments)
 
     def _tell_taken(self, size: int) -> None:
-        """Not for every few bytes: less than this keeps no program from writing."""
+        """Report consumed bytes to the sender, in batches that are too small to trigger its flow control."""
         self._taken += size
         if self._taken > TAKEN_BYTES:
             self._tell(self.other._on_taken, self._taken)

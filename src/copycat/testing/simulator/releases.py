@@ -1,11 +1,11 @@
-"""Members of different releases: a cluster that is upgraded member by member.
+"""Simulation of rolling upgrades, in which the members of a cluster run different releases.
 
     old = Release.of(OldBank, level=1)
     simulate(scenario, resources=[Bank], releases=dict.fromkeys("abc", old), quiet_ms=3000)
 
-and in the scenario `cluster.releases.upgrade("a")`. A release is a list of resource classes, and the highest level of
-Copycat that it knows. A member that knows less than a level in force cannot continue with that log, like a real earlier
-release.
+The scenario then calls `cluster.releases.upgrade("a")`. A release consists of a list of resource classes and the
+highest Copycat feature level that it supports. Like a real earlier release, a member cannot apply a log whose feature
+level it does not support.
 
 Source: protocol §7.3.
 """
@@ -35,36 +35,40 @@ FIRST = (
     *(DistributedMap, DistributedSet, DistributedAtomicValue),
     *(DistributedLock, DistributedLeaderElection, DistributedTopic),
 )
-"""What was in the first release already."""
+"""The resource types that the first release of Copycat included."""
 
 
 @dataclass(frozen=True, slots=True)
 class Release:
-    """A release that a server runs, and options of it, such as `level_max=1`."""
+    """The state machines and server options, such as `level_max=1`, of a simulated software release."""
 
     machines: MakeMachines
     options: Mapping[str, Any] = field(default_factory=dict)
 
     @classmethod
     def of(cls, *resources: Any, level: int | None = None, **options: Any) -> "Release":
-        """One with these resources beside those that are shipped.
-
-        Raises ConfigurationError.
+        """Create a release that has `resources` in addition to the built-in resources.
 
         Args:
-            level: Copycat's own, up to which it knows what to do, with the resources that the first release has, in
-                their first versions; None: all as it is now.
+            level: The highest Copycat feature level that the release supports. If it is given, the built-in resources
+                are limited to those of the first release, in their first versions. None means the current release.
+
+        Raises:
+            ConfigurationError: If the resource classes are invalid.
         """
         return cls(machines_for(resources) if level is None else _earlier(resources, level), options)
 
     @property
     def wanted(self) -> dict[str, int]:
-        """Return how far it lets a cluster go, by name."""
+        """The highest feature levels that this release allows the cluster to reach, by name."""
         return within(self.machines(ReplicaContext(), Serializer()).levels, self.options.get("level_max") or 0)
 
 
 class Releases:
-    """The releases that the members of a cluster run: `latest`, also those that join, but for those in `others`."""
+    """Tracks which release each member of a simulated cluster runs.
+
+    Members that are not listed in `others` run `latest`, including members that join later.
+    """
 
     def __init__(self, cluster: "SimulatedCluster", latest: Release, others: Mapping[str, Release]) -> None:
         self.latest = latest
@@ -73,16 +77,16 @@ class Releases:
         self._cluster = cluster
 
     def __getitem__(self, name: str) -> Release:
-        """Return what this member runs from its next start on."""
+        """Return the release that the named member will run at its next start."""
         return self._others.get(name, self.latest)
 
     @property
     def behind(self) -> list[str]:
-        """The members that do not run the latest as it is, and are still of use."""
+        """The names of the members that can still be started and are not set to the latest release."""
         return [name for name, node in self._cluster.nodes.items() if name in self._others and node.may_start]
 
     def upgrade(self, name: str, to: Release | None = None) -> None:
-        """Let a member go on with this release, None for the latest: it starts again, unless it is down."""
+        """Switch a member to the release `to`, by default the latest, and restart the member if it is running."""
         cluster = self._cluster
         if self.behind == [name] and self[name].machines is self.latest.machines:
             cluster.invariants.marks.reach("one member held a level back")
@@ -96,16 +100,16 @@ class Releases:
             cluster.start(name)
 
     def in_force(self, name: str = OWN) -> list[int]:
-        """The level of this name at each member that runs, in order."""
+        """Return the current value of the named feature level at each running member, ordered by member name."""
         states = [status_of(node.server) for _, node in sorted(self._cluster.nodes.items())]
         return [status.levels.get(name, Level.FIRST) for status in states if status is not None]
 
     def are_level(self) -> bool:
-        """Whether every member that runs is at the highest levels of the latest release."""
+        """Return whether every running member has reached the highest feature levels of the latest release."""
         return all(set(self.in_force(name)) == {level} for name, level in self.latest.wanted.items())
 
     def check(self, levels: Mapping[str, int]) -> None:
-        """A level has risen: no member may be unable to go on, or have held it back."""
+        """Check that every member supports and allows the feature levels that were just raised."""
         if self._has_changed:
             self._cluster.invariants.marks.reach("a level rose after members were upgraded")
         for member in self._cluster.membership.members:
@@ -121,7 +125,7 @@ def _earlier(resources: Iterable[Any], level: int) -> MakeMachines:
     first = {machine.type_name: machine.type_version for machine in machines_of(SHIPPED)}
 
     class Earlier(ResourceManager):
-        """Knows Copycat's own level up to this one, and no later versions of what is shipped."""
+        """A ResourceManager that is limited to the given feature level and the first versions of the built-in types."""
 
         def __init__(self, context: ReplicaContext, codec: ValueCodec) -> None:
             super().__init__(context, codec, allowed)
