@@ -16,7 +16,8 @@ if TYPE_CHECKING:
     from copycat.coordination.together import hold_all
     from copycat.coordination.topic import DistributedTopic
     from copycat.group import DistributedGroup, Team
-else:  # a program loads what it uses; and a group is made of a map, which stands beside this package
+# Import each module only when it is first used. Groups are outside this package because they are built on maps.
+else:
     __getattr__ = load_later(
         __name__,
         {

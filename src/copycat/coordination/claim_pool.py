@@ -1,8 +1,8 @@
-"""A pool on the servers: claims wait in log order for something of which several may hold a part, such as permits.
+"""The server-side wait queue of resources with several holders, such as the permits of a semaphore.
 
-The first in line is served as soon as there is enough for it, and no claim overtakes it. So a large one is served, too,
-however many small ones wait behind it. A claim returns what it was granted when it is released or withdrawn, and when
-its session ends. Claims that can then be served are granted at that index.
+Requests wait in log order. The first request is granted as soon as enough is available for it, and no request overtakes
+it, so small requests cannot starve a large one. A request returns its grant to the pool when it is released or
+withdrawn, or when its session ends. Requests that can then be satisfied are granted at that same log index.
 
 Source: protocol §4.3, §6.
 """
@@ -38,15 +38,19 @@ from copycat.resource import (
 )
 
 TOKENS_OF_ONE_INDEX: Final = 1 << 16
-"""One index may serve a whole line. A resource that is soon created again still begins above all these tokens."""
+"""The number of fencing tokens that are reserved for each log index.
+
+A whole wait queue may be granted at one index. With this spacing, a resource that is deleted and recreated soon
+afterwards still starts above all those tokens.
+"""
 
 
 class PoolClaim(Claim):
-    """A claim.
+    """A request for a share of a pool, such as permits, a keyed lock or a queue item.
 
     Args:
-        terms: what it asks for.
-        token: that of its grant; 0 while it waits.
+        terms: The parameters of the request, such as the number of permits. The subclass of PoolMachine defines them.
+        token: The fencing token of the grant, or 0 while the request is waiting.
     """
 
     __slots__ = ("terms", "token")
@@ -58,21 +62,24 @@ class PoolClaim(Claim):
 
 
 class _Holdings(dict[int, dict[Key, PoolClaim]], Derived):
-    """session -> its claims that hold, in the order of their tokens."""
+    """The granted requests of each session id, in token order."""
 
 
 class PoolMachine(LineMachine[PoolClaim]):
-    """A pool. Subclass with a name, and define what there is to hold.
+    """The base class of state machines that grant shares of a pool to several holders, in queue order.
+
+    A subclass gives the type a name, and defines what the pool contains.
 
     Attributes:
-        frees: whether what is taken is removed in the end, so that members short of memory accept claims, too.
+        frees: Whether granted items are eventually removed, so that members that are short of memory still accept
+            requests.
     """
 
     frees: ClassVar[bool] = False
 
     def __init__(self) -> None:
         super().__init__()
-        self._token = 0  # of the newest grant
+        self._token = 0  # the fencing token of the newest grant
         self._held: dict[int, PoolClaim] = {}  # by token
         self._holdings = _Holdings()
 
@@ -87,40 +94,40 @@ class PoolMachine(LineMachine[PoolClaim]):
     # -- for subclasses ------------------------------------------------------------------------------------------------
 
     def _check(self, *terms: int) -> None:
-        """Raise for terms that make no sense, or can never be met."""
+        """Raise an exception if a request's parameters are invalid, or can never be satisfied."""
         raise NotImplementedError
 
     def _has_enough(self, claim: PoolClaim) -> bool:
-        """Whether there is enough for this claim."""
+        """Return whether the pool currently has enough available to grant the request."""
         raise NotImplementedError
 
     def _is_next(self, claim: PoolClaim) -> bool:
-        """Whether a new claim is granted at once."""
+        """Return whether a new request can be granted without waiting."""
         return not self._line and self._has_enough(claim)
 
     def _take(self, claim: PoolClaim) -> list[Any]:
-        """The claim is granted. Returns what its owner gets beside the token."""
+        """Take a granted request's share out of the pool, and return the values to send along with its token."""
         raise NotImplementedError
 
     def _put_back(self, claim: PoolClaim) -> None:
-        """The claim has ended."""
+        """Return the share of a request that has ended to the pool."""
         raise NotImplementedError
 
     def _holders(self) -> Mapping[int, PoolClaim]:
         return self._held
 
-    # -- what becomes of claims ----------------------------------------------------------------------------------------
+    # -- granting and releasing ----------------------------------------------------------------------------------------
 
     @found_sessions
     def close(self, session: Session) -> None:
-        """The claims of a session end with it; what they held is there for the next, at this index."""
+        """End the session's requests, and grant what they held to waiting requests at the same log index."""
         self._leave_all(session)
         for claim in list(self._holdings.get(session.id, {}).values()):
             self._give_back(claim)
         self._serve()
 
     def delete(self) -> None:
-        """The holders get an event, too."""
+        """Notify the holders and the waiters that the resource was deleted, and release all grants."""
         self._end(self._held.values())
         for claim in list(self._held.values()):
             self._give_back(claim)
@@ -159,15 +166,18 @@ class PoolMachine(LineMachine[PoolClaim]):
         return True
 
     def _guard(self, _commit: Commit, token: int) -> int | None:
-        """Any session may use the token, because a holder may hand it on."""
+        """Return None if `token` is the fencing token of a current holder, and otherwise 0 as the refusal.
+
+        Any session may use the token, because a holder may pass it to another process.
+        """
         return None if token in self._held else 0
 
     def _time_out(self, session_id: int, instance: int, request: int) -> None:
         super()._time_out(session_id, instance, request)
-        self._serve()  # who waited behind it may ask for less
+        self._serve()  # the next request may need less
 
     def _serve(self) -> None:
-        """Grant the first in line what they ask for, as long as there is enough."""
+        """Grant waiting requests in order, until the pool does not have enough for the first one."""
         while self._line:
             claim = next(iter(self._line.values()))
             if not self._has_enough(claim):
@@ -179,7 +189,7 @@ class PoolMachine(LineMachine[PoolClaim]):
         self._executor.publish(claim.session, claim.instance, GRANTED, claim.request, *self._grant(claim))
 
     def _grant(self, claim: PoolClaim) -> list[Any]:
-        """The result is what its owner gets: the token first."""
+        """Grant a request and issue its fencing token. Return the token, followed by any values for the holder."""
         self._token = claim.token = max(self._executor.index * TOKENS_OF_ONE_INDEX, self._token + 1)
         self._hold(claim)
         return [claim.token, *self._take(claim)]
@@ -201,7 +211,7 @@ class PoolMachine(LineMachine[PoolClaim]):
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
     def snapshot(self) -> Iterator[Any]:
-        """Return the newest fencing token, the holders, the wait queue, and the ages of the claims."""
+        """Return the newest fencing token, the holders, the wait queue, and the ages of the requests."""
         return chain(
             section("token", [[self._token]]),
             section("held", iter_parts([_row(claim) for claim in self._held.values()])),
@@ -223,7 +233,7 @@ class PoolMachine(LineMachine[PoolClaim]):
         self._restore_ages(ages)
 
     def restore_section(self, name: str, part: list[Any]) -> None:
-        """Take a part of what a subclass has in its snapshots."""
+        """Load a snapshot part that a subclass added. Raise ValueError for an unknown section."""
         raise ValueError(f"there are no {name!r} here")
 
     def _restore_claims(self, part: list[Any]) -> None:

@@ -1,8 +1,10 @@
-"""The queue on the servers: claims wait in log order for something that one at a time may hold. `claim_pool` is for
-what several may hold.
+"""The server-side wait queue of locks and elections, which have one holder at a time.
 
-A claim ends when it is withdrawn or released, and with its session. At that index the next in line is granted. Each
-grant has a *token*, about the log index at which it was made, so tokens only grow.
+Lock requests, also called *claims*, wait in log order. A request ends when it is withdrawn or released, or when its
+session ends. The next request in the queue is granted at that same log index. Each grant has a *fencing token*, which
+is approximately the log index of the grant, so tokens always increase.
+
+For resources with several holders, see `claim_pool`.
 
 Source: protocol §4.3, §6.
 """
@@ -27,30 +29,30 @@ from copycat.resource import (
     section,
 )
 
-CLAIM: Final = 1  # request, milliseconds to wait (0: not at all, -1: forever) -> the token, WAITING or REFUSED
-WITHDRAW: Final = 2  # request -> None; releases it, too
+CLAIM: Final = 1  # request id, ms to wait (0: no wait, -1: no limit) -> the token, WAITING or REFUSED
+WITHDRAW: Final = 2  # request id -> None; also releases the request if it was granted
 RELEASE: Final = 3  # token -> whether it was held
-GUARD: Final = 4  # token: what comes together with it is refused unless that is the holder's
+GUARD: Final = 4  # token; a check that refuses the guarded command unless this is the holder's token
 
-TOKEN: Final = 16  # -> the token of who holds; 0: it is not held
-HOLDS: Final = 17  # token -> whether this session holds by it
-LINE: Final = 30  # limit -> how many hold and wait, then those who hold and the first in line: see `LineMachine._show`
+TOKEN: Final = 16  # -> the holder's token, or 0 if there is no holder
+HOLDS: Final = 17  # token -> whether this session is the holder with that token
+LINE: Final = 30  # limit -> the holders and the first waiters; see `WaitQueueMachine._list_requests`
 
-GRANTED: Final = 1  # event: request, token
+GRANTED: Final = 1  # event: request id, token
 TIMED_OUT: Final = 2  # event: request
-DELETED: Final = 3  # event: to every handle with a claim, when the resource is gone
+DELETED: Final = 3  # event: sent to every holder and waiter when the resource is deleted
 
 WAITING: Final = 0
 REFUSED: Final = -1
 
-LINE_MAX: Final = 100  # claims of a kind in one answer
+LINE_MAX: Final = 100  # the limit on holders, and on waiters, in one response
 UNKNOWN_AGE: Final = -1
 
-Key = tuple[int, int, int]  # session id, instance, request
+Key = tuple[int, int, int]  # session id, instance, request id
 
 
 class Claim:
-    """A claim."""
+    """One handle's request for a lock or a leadership, which is either waiting or granted."""
 
     __slots__ = ("instance", "request", "session", "timer")
 
@@ -69,49 +71,56 @@ C = TypeVar("C", bound=Claim)
 
 
 class _Standing(dict[int, dict[Key, None]], Derived):
-    """session -> its claims in the line, in the order of that."""
+    """The keys of each session id's waiting requests, in queue order."""
 
 
 class _Since(dict[Key, int], Derived):
-    """By claim: the log time at which it began to wait, or to hold.
+    """The log time at which each request started to wait, or was granted.
 
-    Only the query LINE reads it. Members may differ in it until `LineMachine._ages_version` puts it in snapshots.
+    Only the LIST_REQUESTS query reads it. Members may disagree about it until version `WaitQueueMachine._ages_version`
+    includes it in snapshots.
     """
 
 
 class LineMachine(StateMachine, Generic[C]):
-    """Claims in a line, in the order of asking, and how they leave it. Subclass for what they are granted."""
+    """The base class of state machines with a first-in, first-out queue of lock requests.
+
+    It handles joining the queue, leaving it, and timeouts. Subclasses define what is granted.
+    """
 
     _executor: Executor
-    _ages_version: ClassVar[int] = 2  # the first version whose snapshots hold the ages of claims
+    _ages_version: ClassVar[int] = 2  # the first version whose snapshots include the ages of requests
 
     def __init__(self) -> None:
-        self._line: OrderedDict[Key, C] = OrderedDict()  # holders are not in it; a dict finds its first slowly
+        # The queue does not include holders. It is an OrderedDict because a plain dict is slow to pop from the front.
+        self._line: OrderedDict[Key, C] = OrderedDict()
         self._standing = _Standing()
         self._since = _Since()
 
     def upgrade(self, version: int) -> None:
         if version == self._ages_version:
-            self._since.clear()  # a member that was restored from a snapshot lacks some, so all members forget them
+            # A member that was restored from a snapshot lacks some of the times, so all members discard them.
+            self._since.clear()
 
     def _snapshot_ages(self) -> Iterator[tuple[str, list[Any]]]:
-        """Return the parts of a snapshot that say since when each claim waits or holds."""
+        """Return the snapshot parts that record when each request started to wait, or was granted."""
         known = self._since if self._executor.version >= self._ages_version else {}
         return section("ages", iter_parts((*key, since) for key, since in self._executor.copy(known)))
 
     def _restore_ages(self, parts: list[list[Any]]) -> None:
-        """Replace the times that restoring the claims has recorded with those from `_snapshot_ages`."""
+        """Load the times from `_snapshot_ages`, replacing the times that were recorded while restoring requests."""
         self._since = _Since((row[:3], row[3]) for part in parts for row in rows(part, 4))
 
     def _holders(self) -> Mapping[int, C]:
-        """The claims that are held, by token, in that order."""
+        """Return the granted requests by fencing token, in token order."""
         raise NotImplementedError
 
     def _show(self, _commit: Commit, limit: int) -> list[Any]:
-        """Show how many hold, how many wait, then at most `limit` of each: [session, instance, for how many ms, token].
+        """Return the number of holders, the number of waiters, and up to `limit` rows for each group.
 
-        The token of who waits is 0. The age is UNKNOWN_AGE for a claim from before `_ages_version`: on every member
-        once that version is in force, and until then on a member that has restored the claim from a snapshot.
+        A row is [session id, instance, age in ms, token], and a waiter's token is 0. The age of a request from before
+        `_ages_version` may be UNKNOWN_AGE: on every member once that version is active, and until then on members that
+        restored the request from a snapshot.
         """
         now, since, limit = self._executor.time, self._since, min(limit, LINE_MAX)
 
@@ -128,7 +137,7 @@ class LineMachine(StateMachine, Generic[C]):
         ]
 
     def _end(self, holders: Iterable[C]) -> None:
-        """The resource is gone, so it is not held, and will not be granted: tell each handle once."""
+        """Notify each holding or waiting handle once that the resource was deleted, and clear the queue."""
         claims = [*self._line.values(), *holders]
         for session, instance in {(claim.session, claim.instance): None for claim in claims}:
             self._executor.publish(session, instance, DELETED)
@@ -137,18 +146,19 @@ class LineMachine(StateMachine, Generic[C]):
         self._since.clear()
 
     def _leave_all(self, session: Session) -> None:
-        """Remove the session from the line."""
+        """Remove all of the session's waiting requests from the queue."""
         for key in list(self._standing.get(session.id, ())):
             self._leave_line(key)
 
     def _claimant(self, session_id: int) -> Session:
-        """The session of a claim in a snapshot."""
+        """Look up the session of a request that is being restored from a snapshot."""
         session = self._executor.session(session_id)
         if session is None:
             raise ValueError(f"session {session_id} has a claim, and is not open")
         return session
 
     def _time_out(self, session_id: int, instance: int, request: int) -> None:
+        """Remove a request whose wait has timed out from the queue, and notify its handle. A timer calls this."""
         claim = self._leave_line((session_id, instance, request))
         if claim is not None:
             self._executor.publish(claim.session, claim.instance, TIMED_OUT, claim.request)
@@ -175,12 +185,15 @@ class LineMachine(StateMachine, Generic[C]):
 
 
 class ClaimMachine(LineMachine[Claim]):
-    """The line of claims for what one may hold. Subclass with a name."""
+    """The base state machine of locks and elections, which grants to one holder at a time, in queue order.
+
+    A subclass only needs to give the type a name.
+    """
 
     def __init__(self) -> None:
         super().__init__()
         self._holder: Claim | None = None
-        self._token = 0  # of the newest grant
+        self._token = 0  # the fencing token of the newest grant
 
     def configure(self, executor: Executor) -> None:
         self._executor = executor
@@ -194,18 +207,18 @@ class ClaimMachine(LineMachine[Claim]):
 
     @found_sessions
     def close(self, session: Session) -> None:
-        """The claims of a session end with it; what it held is the next one's, at this index."""
+        """End the session's requests. If the session is the holder, grant the next request at the same log index."""
         self._leave_all(session)
         if self._holder is not None and self._holder.session.id == session.id:
             self._grant_next()
 
     def delete(self) -> None:
-        """The holder gets an event, too."""
+        """Notify the holder and the waiters that the resource was deleted."""
         self._end([self._holder] if self._holder is not None else [])
         self._holder = None
 
     def snapshot(self) -> Iterator[Any]:
-        """Return the newest fencing token, the holder or None, the wait queue, and the ages of the claims."""
+        """Return the newest fencing token, the holder or None, the wait queue, and the ages of the requests."""
         holder = self._holder
         line = [[*key, 0 if claim.timer is None else claim.timer.id] for key, claim in self._line.items()]
         return chain([self._token, None if holder is None else holder.key], line, self._snapshot_ages())
@@ -249,7 +262,10 @@ class ClaimMachine(LineMachine[Claim]):
         return True
 
     def _guard(self, commit: Commit, token: int) -> int | None:
-        """Any session may use the token, because a holder may hand it on. A refusal names the holder's token."""
+        """Return None if `token` is the holder's fencing token, and otherwise the holder's token as the refusal.
+
+        Any session may use the token, because a holder may pass it to another process.
+        """
         current = self._held_by(commit)
         return None if current and token == current else current
 
@@ -264,7 +280,7 @@ class ClaimMachine(LineMachine[Claim]):
         return holder is not None and token == self._token and holder.session.id == commit.session.id
 
     def _grant_next(self) -> None:
-        """The holder holds no longer."""
+        """Release the current holder, and grant the first waiting request, if there is one."""
         if self._holder is not None:
             self._since.pop(self._holder.key, None)
             self._holder = None
@@ -275,7 +291,8 @@ class ClaimMachine(LineMachine[Claim]):
             self._executor.publish(claim.session, claim.instance, GRANTED, claim.request, self._token)
 
     def _grant(self, claim: Claim) -> None:
+        """Make a request the holder, and issue its fencing token, which is greater than all earlier tokens."""
         self._holder = claim
         self._since[claim.key] = self._executor.time
-        # Above the last one even where two are granted at one index, as when two sessions end at it.
+        # The token must increase even if two grants have the same index, as when two sessions end together.
         self._token = max(self._executor.index, self._token + 1)

@@ -1,4 +1,4 @@
-"""Indexes of the items of a queue. They are rebuilt from the items, and no snapshot holds them."""
+"""Indexes over the items of a queue. They are rebuilt from the items, and are not stored in snapshots."""
 
 from collections.abc import Iterator
 from heapq import heapify, heappop, heappush, merge
@@ -8,25 +8,28 @@ from typing import Final, TypeVar
 from copycat.resource import Derived, Executor
 
 SPARE: Final = 64
-"""A heap may hold this many stale entries, besides one for each valid entry, before it is rebuilt."""
+"""The number of stale entries, beyond one per valid entry, that a heap may contain before it is rebuilt."""
 
 T = TypeVar("T", int, tuple[int, int])
 
 
 class ReadyItems(list[int], Derived):
-    """A heap of the ids of the items that may be taken; since version 5 of the queue, only those that do not expire."""
+    """A heap of the ids of the items that are ready to be taken.
+
+    Since version 5 of the queue, items with a time to live are in `ExpiringItems` instead.
+    """
 
 
 class DeadIds(list[int], Derived):
-    """The ids of the items that are set aside, in order."""
+    """The sorted ids of the dead-lettered items."""
 
 
 class ExpiringItems(Derived):
-    """The ids of the items that may be taken and have a time to live, grouped by the log time at which they expire.
+    """The ids of the ready items that have a time to live, grouped by the log time at which they expire.
 
-    Expired items stay in the queue until their timers fire, which may take many blocks. A search skips a whole group in
-    one step, and only once. So it takes at most one step for each millisecond of log time that has passed, however many
-    items have expired, and it needs no limit that would make its answer depend on earlier searches.
+    Expired items stay in the queue until their timers fire, which may take many log blocks. A search skips a whole
+    expired group in one step, and only once. It therefore takes at most one step per elapsed millisecond of log time,
+    however many items have expired. It needs no work limit, which would make its result depend on earlier searches.
     """
 
     def __init__(self) -> None:
@@ -34,7 +37,7 @@ class ExpiringItems(Derived):
         self._heads: list[tuple[int, int]] = []  # heap of (lowest id, expiry time) of each group, and stale entries
 
     def add(self, id_: int, until: int) -> None:
-        """Add an item that expires at log time `until`."""
+        """Add an item that expires at log time `expires_at`."""
         group = self._groups.setdefault(until, [])
         heappush(group, id_)
         if group[0] == id_:
@@ -48,7 +51,7 @@ class ExpiringItems(Derived):
         return heads[0][0] if heads else None
 
     def pop(self) -> int:
-        """Remove and return the id that `first` has just returned."""
+        """Remove and return the id that `peek` has just returned."""
         id_, until = heappop(self._heads)
         group = self._groups[until]
         heappop(group)
@@ -64,14 +67,14 @@ class ExpiringItems(Derived):
         return islice(merge(*(in_order(self._groups[until]) for _, until in islice(heads, limit))), limit)
 
     def drop(self, executor: Executor, until: int) -> None:
-        """Forget all items that have expired at log time `until`."""
+        """Remove all items that expire at exactly the log time `expires_at`."""
         executor.let_go(self._groups.pop(until, []))
         if len(self._heads) > SPARE + 2 * len(self._groups):
             self._heads = [(group[0], each) for each, group in self._groups.items()]
             heapify(self._heads)
 
     def clear(self, executor: Executor) -> None:
-        """Forget all items."""
+        """Remove all items from the index."""
         executor.let_go(self._groups)
         executor.let_go(self._heads)
         self._groups = {}
@@ -84,7 +87,10 @@ class ExpiringItems(Derived):
 
 
 def in_order(heap: list[T]) -> Iterator[T]:
-    """Yield the items of a heap in ascending order without changing it. The cost does not depend on its size."""
+    """Yield the items of a heap in ascending order without modifying it.
+
+    The cost depends only on the number of items yielded, not on the size of the heap.
+    """
     edge = [(heap[0], 0)] if heap else []
     while edge:
         least, place = heappop(edge)

@@ -1,7 +1,10 @@
-"""A queue on the servers: a pool of items. One worker at a time may hold an item, until it is done.
+"""The state machine of DistributedQueue: a pool of items, each held by at most one worker at a time.
 
-The id of an item is about the log index at which it was put, and decides its place. So an item that comes back from a
-worker is the next one again. An item that was taken too often is dead: it is put aside until an operator looks at it.
+An item's id is approximately the log index at which it was put, and determines its position. An item that a worker
+returns therefore regains its original position. An item that has been taken too often is *dead*: it is dead-lettered
+until an operator revives or discards it.
+
+An item can also have a *deduplication key*, which the public API calls `id`.
 
 Source: protocol §4.3, §6.
 """
@@ -33,62 +36,65 @@ from copycat.resource import (
     section,
 )
 
-PUT: Final = 5  # value, milliseconds until it may be taken, most that may wait or 0 -> whether it was put
+PUT: Final = 5  # value, delay in ms, limit on waiting items or 0 -> whether it was put
 DONE: Final = 6  # token -> whether it was held
-REVIVE: Final = 7  # id of a dead item, or 0 for all -> how many there were
-DISCARD: Final = 8  # the same
-START: Final = 9  # token: its lease counts from now on -> whether it is held
-WRITE: Final = 10  # token of what is done or 0, [value, milliseconds until it may be taken, ...] of what is put
-PUT_BACK: Final = 11  # token, milliseconds until it may be taken, whether that was an attempt, why -> as DONE
-CLEAR: Final = 12  # -> how many items waited
-ADD: Final = 13  # most that may wait or 0, item -> whether it was put, or TOO_MANY
-PASS_ON: Final = 14  # token of what is done or 0, [item, ...] of what is put; as WRITE
-DONE_ALL: Final = 15  # [token, ...] -> None; or, with none done, the place of the first that is not held
-PASS_ALL_ON: Final = 24  # [token, ...] of what is done, [item, ...] of what is put; as DONE_ALL
-LISTEN: Final = 25  # SET_ASIDE or EMPTIED
-UNLISTEN: Final = 26  # the same
+REVIVE: Final = 7  # id of a dead item, or 0 for all -> the number of items affected
+DISCARD: Final = 8  # like REVIVE
+START: Final = 9  # token -> whether the item is held
+WRITE: Final = 10  # token of an item to complete or 0, [value, delay in ms, ...] of items to put
+PUT_BACK: Final = 11  # token, delay in ms, whether the attempt counts, reason -> like DONE
+CLEAR: Final = 12  # -> the number of waiting items that were removed
+ADD: Final = 13  # limit on waiting items or 0, item fields -> whether it was put, or QUEUE_FULL
+PASS_ON: Final = 14  # like WRITE, but with ITEM_WIDTH fields for each item to put
+DONE_ALL: Final = 15  # [token, ...] -> None, or the position of the first lost token, with nothing completed
+PASS_ALL_ON: Final = 24  # [token, ...] to complete, [item fields, ...] to put -> like DONE_ALL
+LISTEN: Final = 25  # DEAD_LETTERED or EMPTIED
+UNLISTEN: Final = 26  # like LISTEN
 
-SIZE: Final = 18  # -> how many items wait
-DEAD: Final = 19  # id -> [id, value, attempts, ...] of some dead items after it
-DEAD_AND_WHY: Final = 20  # id -> [id, value, attempts, why, ...] likewise
-NEXT: Final = 21  # limit -> [id, value, attempts, age in ms, ms until it may be taken, ...] of the first that wait
-TAKEN: Final = 22  # limit -> [id, value, attempts, age in ms, session, ...] of those that are held longest
-UNFINISHED: Final = 23  # -> how many items wait or are held
-LENGTHS: Final = 27  # -> how many items wait, and how many are set aside
+SIZE: Final = 18  # -> the number of waiting items
+DEAD: Final = 19  # id -> [id, value, attempts, ...] for a page of the dead items after that id
+DEAD_AND_WHY: Final = 20  # like LIST_DEAD, but with [id, value, attempts, reason, ...]
+NEXT: Final = 21  # limit -> [id, value, attempts, age in ms, delay in ms, ...] of the first waiting items
+TAKEN: Final = 22  # limit -> [id, value, attempts, age in ms, session id, ...] of the longest-held items
+UNFINISHED: Final = 23  # -> the number of waiting and held items
+LENGTHS: Final = 27  # -> the numbers of waiting items and of dead items
 
-SET_ASIDE: Final = 4  # event: id, value, attempts, why
-EMPTIED: Final = 5  # event: no item waits or is held
+SET_ASIDE: Final = 4  # event: id, value, attempts, reason
+EMPTIED: Final = 5  # event: no items are waiting or held
 
 TOO_MANY: Final = -1
 
 ITEM_WIDTH: Final = 5
-"""An item in ADD and PASS_ON: value, milliseconds until it may be taken, and for which it lives or 0, its id or None,
-milliseconds for which that counts when the item is done."""
+"""The number of fields per item in the commands that support a time to live and deduplication.
+
+The fields are the value, the delay in ms, the time to live in ms or 0, the deduplication key or None, and the ms for
+which that key stays reserved after the item is done.
+"""
 
 PAGE_ITEMS_MAX: Final = 1000
 PAGE_BYTES_MAX: Final = 256 << 10
-"""A page ends with either."""
+"""The limits on a page of items, which ends when it reaches either."""
 
 SPARE: Final = 64
-"""So many items that are gone may be among those that are ready, before these are looked through."""
+"""The number of removed items, beyond one per item in the queue, that the ready heap may contain before pruning."""
 
 PASSED_OVER_MAX: Final = 1000
-"""Before version 5, a claim skips at most this many expired items, and then waits until more of them are removed."""
+"""Before version 5, a request skips at most this many expired items, and then waits until more are removed."""
 
 WHY_MAX: Final = 500
-"""Characters of a reason."""
+"""The maximum number of characters in the failure reason that is stored with an item."""
 
 
 class QueueItem(Struct, gc=False):
-    """Something that is to be done.
+    """The stored form of a queue item.
 
-    Every change makes another, so that a snapshot is a copy of the dict. The collector passes over it: there may be
-    very many.
+    Every change creates a new object, so a shallow copy of the dict is a snapshot. The garbage collector does not track
+    items, because there may be very many.
 
     Attributes:
-        attempts: how often it was taken.
-        due: log time before which it may not be.
-        since: log time at which it was put, taken or returned, whichever was last; UNKNOWN_AGE before version 4.
+        attempts: The number of times that the item has been taken.
+        due: The log time before which the item may not be taken, or 0 if it has no delay.
+        since: The log time at which the item was last put, taken or returned. UNKNOWN_AGE before version 4.
     """
 
     value: bytes
@@ -98,13 +104,15 @@ class QueueItem(Struct, gc=False):
 
 
 class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
-    """The queue on a server. Since version 2 a worker may put an item back for later, and say why. Since version 3
-    items may have an id and a time to live. Since version 4 that ends no item which was taken in time; several items
-    can be done at once; programs can look at the items, and listen. Since version 5 a claim finds the next item
-    behind any number of expired ones, and snapshots hold the ages of claims.
+    """The state machine of DistributedQueue.
 
-    The terms of a claim are a lease in milliseconds, 0 for none, and how many attempts an item has; once it holds one,
-    the id of that stands after them.
+    A request's parameters are a lease in milliseconds, where 0 means no lease, and the maximum number of attempts. Once
+    the request is granted, the item's id is appended to them.
+
+    Version 2 lets a worker return an item with a delay and a reason. Version 3 adds deduplication keys and times to
+    live. In version 4, an item that was taken before its time to live elapsed no longer expires, several items can be
+    completed at once, and programs can list items and listen for events. In version 5, a request finds the next item
+    behind any number of expired items, and snapshots include the ages of requests.
     """
 
     frees = True
@@ -112,11 +120,11 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
 
     def __init__(self) -> None:
         super().__init__()
-        self._items: dict[int, QueueItem] = {}  # by id; also those that are held
+        self._items: dict[int, QueueItem] = {}  # by id; includes held items
         self._dead: dict[int, QueueItem] = {}
-        self._reasons: dict[int, str] = {}  # of the dead, those that are known
+        self._reasons: dict[int, str] = {}  # the known failure reasons of dead items
         self._marks = ItemMarks(self._expire, self._forget_id)
-        self._newest = 0  # id of the last one that was put
+        self._newest = 0  # the id of the most recently put item
         self._audience = Audience(may_miss=True)
         self._ready = ReadyItems()
         self._expiring = ExpiringItems()
@@ -130,7 +138,8 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         executor.register_command(PUT, self._put, many=self._put_many)
         executor.register_command(DONE, self._done, check=self._check_done, needs=Right.LOCK, frees=True)
         executor.register_command(START, self._start, needs=Right.LOCK, frees=True)
-        executor.register_command(WRITE, self._write, check=self._check_write)  # who has something to be done may lock
+        # A client with an item to complete already has the LOCK right.
+        executor.register_command(WRITE, self._write, check=self._check_write)
         executor.register_command(REVIVE, self._revive)
         executor.register_command(DISCARD, self._discard, frees=True)
         executor.register_command(PUT_BACK, self._put_back_for_later, since=2, needs=Right.LOCK, frees=True)
@@ -168,13 +177,13 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         for each in (self._items, self._dead, self._reasons, self._ready):
             self._executor.let_go(each)
         self._expiring.clear(self._executor)
-        self._items = {}  # first: what is given back now does not wait again
+        self._items = {}  # clear the items first, so that releasing the grants does not requeue them
         super().delete()
         self._marks.clear(self._executor)
 
     def snapshot(self) -> Iterator[Any]:
-        """Yield the parts of a pool, and the items."""
-        copy, ages = self._executor.copy, array("q")  # numbers that are freed at once, however many
+        """Return the pool's snapshot parts, followed by the items and their metadata."""
+        copy, ages = self._executor.copy, array("q")  # an array is freed in one step, however large it is
 
         def noted(entries: Iterator[tuple[int, QueueItem]]) -> Iterator[tuple[Any, ...]]:
             for id_, item in entries:
@@ -194,7 +203,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
             section("reasons", iter_parts(copy(self._reasons))),
             section("marks", self._marks.marks(self._executor)),
             section("ids", self._marks.done(self._executor)),
-            section("history", iter_parts(times)),  # `copycat export` of every release passes over these two names
+            section("history", iter_parts(times)),  # every release's `copycat export` skips these two sections
             section("audience", self._audience.snapshot()),
         )
 
@@ -251,7 +260,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         return True
 
     def _put_many(self, commit: Commit, operations: list[list[Any]], results: list[Any]) -> None:
-        """Plain puts, while no worker waits."""
+        """Apply a batch of plain puts on a fast path, if no worker is waiting."""
         if self._line:
             return
         items = self._items
@@ -279,7 +288,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         return True
 
     def _settle(self, key: bytes | None) -> None:
-        """Free an id that an item has whose time is over, before another is put with it."""
+        """Free a deduplication key if its item or its reservation has expired. Call this before putting an item."""
         if key is not None:
             self._marks.settle(self._executor, key)
             holder = self._marks.holder(key)
@@ -287,12 +296,12 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
                 self._remove_expired(holder)
 
     def _is_taken(self, key: bytes | None) -> bool:
-        """Whether this id keeps an item out. What lies aside does not: it may be tried again in a new one."""
+        """Return whether a deduplication key blocks a new item. The key of a dead item does not, to allow a retry."""
         holder = None if key is None else self._marks.holder(key)
         return holder is not None and holder not in self._dead
 
     def _add_marked(self, value: bytes, delay_ms: int, ttl_ms: int, key: bytes | None, keep_ms: int) -> None:
-        """Put an item whose id is free."""
+        """Add an item with an optional time to live and deduplication key. It replaces a dead item with that key."""
         holder = None if key is None else self._marks.holder(key)
         if holder is not None:
             self._discard(None, holder)
@@ -300,18 +309,19 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         self._marks.begin(self._executor, self._newest, key, keep_ms, ttl_ms)
 
     def _expire(self, id_: int) -> None:
-        """The time to live of an item that waits is over."""
+        """Remove a waiting item whose time to live has elapsed. A timer calls this."""
         self._remove_expired(id_)
         ready = self._ready
         items = self._items
-        for _ in range(2):  # more than one, so that those that went in another order do not stay
+        for _ in range(2):  # pop up to two, so that ids that were removed out of order do not accumulate
             if ready and ready[0] not in items:
                 heappop(ready)
         if len(ready) > SPARE + 2 * len(items):
             ready[:] = sorted(items.keys() & ready)
-        self._serve()  # before version 5 a claim may wait because it has skipped PASSED_OVER_MAX items
+        self._serve()  # before version 5, a request may be waiting because it reached EXPIRED_SKIPS_MAX
 
     def _forget_id(self, key: bytes) -> None:
+        """Free the deduplication key of a completed item when its reservation ends. A timer calls this."""
         self._marks.forget(key)
 
     def _remove_expired(self, id_: int) -> None:
@@ -324,11 +334,11 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         self._tell_if_empty()
 
     def _now(self) -> int:
-        """The time for `QueueItem.since`."""
+        """Return the value for `QueueItem.since`: the log time, or UNKNOWN_AGE before version 4."""
         return self._executor.time if self._executor.version >= 4 else UNKNOWN_AGE
 
     def _add(self, value: bytes, delay_ms: int, until: int = 0) -> None:
-        # Above the last one even where several are put at one index.
+        # Ids must increase even if several items are put at the same index.
         id_ = self._newest = max(self._executor.index, self._newest + 1)
         if delay_ms:
             self._executor.schedule(delay_ms, self._ripen, id_)
@@ -338,17 +348,17 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
             self._make_ready(id_, until)
 
     def _make_ready(self, id_: int, until: int) -> None:
-        """Let claims find an item that expires at log time `until`, or never if that is 0."""
+        """Index an item as ready to be taken. `expires_at` is the log time of its expiry, or 0 for no expiry."""
         if until and self._executor.version >= 5:
             self._expiring.add(id_, until)
             return
         heappush(self._ready, id_)
 
     def _ripen(self, id_: int) -> None:
-        """The time of an item that was put with a delay has come."""
+        """Make a delayed item available to workers when its delay has elapsed. A timer calls this."""
         item = self._items.get(id_)
         if item is None:
-            return  # cleared
+            return  # the item has been removed, for example by `clear`
         self._items[id_] = replace(item, due=0)
         self._make_ready(id_, self._marks.until(id_))
         self._serve()
@@ -435,10 +445,10 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         return True
 
     def _clear(self, commit: Commit) -> int:
-        """Remove the items that wait; workers keep theirs."""
+        """Remove all waiting items, and return their number. Held items are unaffected."""
         held = {claim.terms[2] for claim in self._held.values()}
         size = self._size(commit)
-        # Earlier versions keep the order that they had, which is in their snapshots.
+        # Earlier versions must preserve the insertion order, because it is visible in their snapshots.
         places = sorted(held) if self._executor.version >= 4 else filter(held.__contains__, self._items if held else ())
         kept = {id_: self._items[id_] for id_ in places}
         self._executor.let_go(self._items)
@@ -452,7 +462,10 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         return size
 
     def _start(self, commit: Commit, token: int) -> bool:
-        """The holder has learnt of its item. The lease counts from here, so it is never over before that."""
+        """Start the lease timer of a held item, and return whether the session holds the item.
+
+        The worker sends this command when it receives the item, so the lease cannot expire before the worker has it.
+        """
         claim = self._held.get(token)
         if claim is None or claim.session.id != commit.session.id:
             return False
@@ -502,7 +515,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         self._audience.publish(self._executor, SET_ASIDE, SET_ASIDE, id_, item.value, item.attempts, why)
         self._tell_if_empty()
 
-    # -- for those who look, or listen ---------------------------------------------------------------------------------
+    # -- queries and listeners -----------------------------------------------------------------------------------------
 
     def _listen(self, commit: Commit, event: int) -> None:
         self._audience.add(commit, _checked_event(event))
@@ -515,7 +528,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
             self._audience.publish(self._executor, EMPTIED, EMPTIED)
 
     def lengths(self) -> tuple[int, int]:
-        """Count the items that wait, and those that are set aside."""
+        """Return the number of waiting items and the number of dead items."""
         return len(self._items) - len(self._held) - self._executor.overdue(self._expire), len(self._dead)
 
     def _lengths(self, _commit: Commit) -> list[int]:
@@ -528,7 +541,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         return self._size(commit) + len(self._held)
 
     def _show_next(self, _commit: Commit, limit: int) -> list[Any]:
-        """Those that may be taken, in that order; then those for later, by their places."""
+        """Return a page of the waiting items: the ready items in delivery order, and then the delayed items by id."""
         items = self._items
         now = self._executor.time
         ready = merge(in_order(self._ready), self._expiring.in_order(now, min(limit, PAGE_ITEMS_MAX)))
@@ -540,10 +553,10 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         return self._show_items(((claim.terms[2], claim.session.id) for claim in self._held.values()), limit)
 
     def _show_items(self, found: Iterable[tuple[int, int]], limit: int) -> list[Any]:
-        """A page of items.
+        """Build a page of [id, value, attempts, age in ms, extra field] rows.
 
         Args:
-            found: the id of each, and what ends its row.
+            found: The id of each item, and the extra field that ends its row.
         """
         page: list[Any] = []
         size = 0
@@ -566,7 +579,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         ]
 
     def _page(self, id_: int) -> Iterator[tuple[int, QueueItem]]:
-        """Some dead items after this one."""
+        """Yield one page of the dead items whose ids are greater than `id_`."""
         size = 0
         first = bisect_right(self._dead_ids, id_)
         for each in self._dead_ids[first : first + PAGE_ITEMS_MAX]:
@@ -576,9 +589,10 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
             if size >= PAGE_BYTES_MAX:
                 break
 
-    # -- as a pool -----------------------------------------------------------------------------------------------------
+    # -- PoolMachine hooks ---------------------------------------------------------------------------------------------
 
-    def _check(self, lease_ms: int, attempts: int) -> None:  # type: ignore[override]  # of what its claims have
+    # Takes this machine's request parameters.
+    def _check(self, lease_ms: int, attempts: int) -> None:  # type: ignore[override]
         if type(lease_ms) is not int or type(attempts) is not int:
             raise TypeError("a lease and the number of attempts are whole numbers")
         if lease_ms < 0 or attempts < 1:
@@ -587,8 +601,9 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
     def _has_enough(self, claim: PoolClaim) -> bool:
         ready = self._ready
         items = self._items
-        # Only before version 5 does `_ready` hold expired items. Which of them earlier claims have skipped is not in
-        # snapshots, so a restored member may answer differently. The loop stays because old logs must replay as before.
+        # Only before version 5 does `_ready_ids` contain expired items. Snapshots do not record which of them earlier
+        # requests have skipped, so a restored member may give a different result. The loop remains because old logs
+        # must replay as before.
         passed_over = 0
         while ready and ((is_gone := ready[0] not in items) or self._marks.is_over(self._executor, ready[0])):
             if passed_over == PASSED_OVER_MAX:
@@ -609,7 +624,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         return [item.attempts, lease_ms, item.value]
 
     def _withdraw(self, commit: Commit, request: int) -> None:
-        """Its worker never learnt that it was granted: that was no attempt."""
+        """Withdraw a request. If it was already granted, the worker never used the item, so undo the attempt."""
         claim = self._holdings.get(commit.session.id, {}).get((commit.session.id, commit.instance, request))
         if claim is not None:
             item = self._items[claim.terms[2]]
@@ -621,7 +636,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         self._serve()
 
     def _put_back(self, claim: PoolClaim) -> None:
-        """Let an item wait again, unless it is done."""
+        """Requeue or dead-letter the item of a request that has ended, unless the item was completed."""
         if claim.timer is not None:
             claim.timer.cancel()
         _, attempts, id_ = claim.terms
@@ -650,7 +665,7 @@ def _checked_event(event: object) -> int:
 
 
 def _check_marked(value: object, delay_ms: int, ttl_ms: Any, key: object, keep_ms: Any) -> None:
-    """Raise for what cannot be put."""
+    """Validate the fields of an item that may have a time to live and a deduplication key."""
     _check_item(value, delay_ms)
     if type(ttl_ms) is not int or type(keep_ms) is not int or not (key is None or key.__class__ is bytes):
         raise TypeError("a time to live is a whole number, as is how long an id counts, which is canonical bytes")
@@ -659,7 +674,7 @@ def _check_marked(value: object, delay_ms: int, ttl_ms: Any, key: object, keep_m
 
 
 def _check_item(value: object, delay_ms: object) -> None:
-    """Raise for what cannot be put."""
+    """Validate an item's value and delay, and raise TypeError or ValueError if either is invalid."""
     if value.__class__ is not bytes or type(delay_ms) is not int:
         raise TypeError("an item is canonical bytes, and its delay a whole number")
     if delay_ms < 0:
@@ -667,8 +682,14 @@ def _check_item(value: object, delay_ms: object) -> None:
 
 
 class Mark(NamedTuple):
-    """key: the id, canonical bytes; None: none. keep_ms: for how long it counts when the item is done. until: the log
-    time at which the item goes; 0: never. timer: the id of the timer for that; 0: none is set."""
+    """The deduplication key and the expiry of one queue item.
+
+    Attributes:
+        key: The deduplication key as canonical bytes, or None.
+        keep_ms: How long the key stays reserved after the item is done.
+        expires_at: The log time at which the item expires, or 0 if it never does.
+        timer: The id of the expiry timer, or 0 if no timer is scheduled.
+    """
 
     key: bytes | None
     keep_ms: int
@@ -677,21 +698,20 @@ class Mark(NamedTuple):
 
 
 class _Holders(dict[bytes, int], Derived):
-    """id -> the item that has it."""
+    """The id of the item that owns each deduplication key."""
 
 
 class ItemMarks:
-    """The marks of the items of one queue, by their places in it. Some have an id, which keeps a second equal one out,
-    and a time to live.
+    """Tracks the deduplication keys and the times to live of a queue's items.
 
-    An id belongs to one item at a time. It counts while that waits or is being done, and then for as long as the item
-    says. The time to live has a timer while the item waits; who has taken it keeps it.
+    A deduplication key belongs to one item at a time, and blocks other items with the same key. It stays reserved while
+    its item is waiting or held, and for the item's `keep_ms` after it is done. An expiry timer runs only while the item
+    is waiting, so an item never expires while a worker holds it.
 
     Args:
-        expire: methods of the state machine. They are called with a place when that item's time to live is over, and
-            with an id when it counts no longer: for `remove` and `forget`.
-        forget: methods of the state machine. They are called with a place when that item's time to live is over, and
-            with an id when it counts no longer: for `remove` and `forget`.
+        expire: A state machine method that is called with an item's id when its time to live has elapsed. It should
+            call `remove`.
+        forget: A state machine method that is called with a key when its reservation ends. It should call `free_key`.
     """
 
     def __init__(self, expire: Callable[[int], None], forget: Callable[[bytes], None]) -> None:
@@ -699,13 +719,13 @@ class ItemMarks:
         self._forget = forget
         self._marks: dict[int, Mark] = {}
         self._holders = _Holders()
-        self._done: dict[bytes, int] = {}  # ids of items that are done, which still count; and their timers
+        self._done: dict[bytes, int] = {}  # the reserved keys of completed items, with their timer ids
 
     def __len__(self) -> int:
         return len(self._marks)
 
     def begin(self, executor: Executor, place: int, key: bytes | None, keep_ms: int, ttl_ms: int) -> None:
-        """An item was put."""
+        """Record the deduplication key and the time to live of a newly put item."""
         if key is not None:
             self._holders[key] = place
         if key is not None or ttl_ms:
@@ -713,7 +733,7 @@ class ItemMarks:
             self.wait(executor, place)
 
     def holder(self, key: bytes) -> int | None:
-        """The place of the item that has this id; 0: it is done, and the id still counts; None: no item has it."""
+        """Return the id of the item that owns `key`, 0 if a completed item still reserves it, or None if it is free."""
         return 0 if key in self._done else self._holders.get(key)
 
     def until(self, place: int) -> int:
@@ -722,19 +742,19 @@ class ItemMarks:
         return 0 if mark is None else mark.until
 
     def is_over(self, executor: Executor, place: int) -> bool:
-        """Whether the item waits though its time to live is over: very many end together, and it has yet to go."""
+        """Return whether a waiting item has expired, but is not yet removed because many items expired together."""
         mark = self._marks.get(place)
         return mark is not None and mark.timer != 0 and mark.until <= executor.time
 
     def settle(self, executor: Executor, key: bytes) -> None:
-        """Forget the id of an item that is done, if it counts no longer."""
+        """Free the key of a completed item if its reservation has ended, even if its timer has not fired yet."""
         timer = executor.timer(self._done.get(key, 0))
         if timer is not None and timer.due <= executor.time:
             timer.cancel()
             self.forget(key)
 
     def wait(self, executor: Executor, place: int) -> bool:
-        """The item waits to be taken, for the first time or again. False: its time to live is over."""
+        """Schedule the expiry of an item that starts to wait. Return False if its time to live has already elapsed."""
         mark = self._marks.get(place)
         if mark is None or not mark.until:
             return True
@@ -745,14 +765,14 @@ class ItemMarks:
         return True
 
     def rest(self, executor: Executor, place: int) -> None:
-        """The item is taken, so its time does not end it."""
+        """Cancel the expiry timer of an item that a worker has taken."""
         mark = self._marks.get(place)
         if mark is not None and mark.timer:
             _cancel(executor, mark.timer)
             self._marks[place] = mark._replace(timer=0)
 
     def stay(self, place: int) -> None:
-        """The item no longer goes by itself: it was taken in time, or is set aside."""
+        """Remove an item's time to live, because the item was taken in time or has been dead-lettered."""
         mark = self._marks.get(place)
         if mark is None:
             return
@@ -762,7 +782,7 @@ class ItemMarks:
             self._marks[place] = mark._replace(until=0)
 
     def remove(self, executor: Executor, place: int, *, is_done: bool = False) -> None:
-        """The item is gone."""
+        """Stop tracking a removed item. If the item is done, its key stays reserved for its `keep_ms`."""
         mark = self._marks.pop(place, None)
         if mark is None:
             return
@@ -774,11 +794,11 @@ class ItemMarks:
                 self._done[mark.key] = executor.schedule(mark.keep_ms, self._forget, mark.key).id
 
     def forget(self, key: bytes) -> None:
-        """The id of an item that is done counts no longer."""
+        """End the reservation of a completed item's deduplication key."""
         del self._done[key]
 
     def keep(self, executor: Executor, places: Set[int]) -> None:
-        """Only the items in these places are left."""
+        """Stop tracking all items except those in `item_ids`."""
         marks = self._marks
         holders = self._holders
         self._marks = {place: marks[place] for place in sorted(places & marks.keys())}
@@ -787,29 +807,29 @@ class ItemMarks:
         executor.let_go(holders)
 
     def clear(self, executor: Executor) -> None:
-        """The queue is gone."""
+        """Discard all metadata, because the queue was deleted."""
         self.keep(executor, frozenset())
         executor.let_go(self._done)
 
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
     def marks(self, executor: Executor) -> Iterator[list[Any]]:
-        """Parts of a snapshot: what items have."""
+        """Return the snapshot parts that contain each item's deduplication key and expiry."""
         return iter_parts((place, *mark) for place, mark in executor.copy(self._marks))
 
     def done(self, executor: Executor) -> Iterator[list[Any]]:
-        """The others: ids that count though their items are done."""
+        """Return the snapshot parts that contain the reserved keys of completed items."""
         return iter_parts(executor.copy(self._done))
 
     def restore_marks(self, part: list[Any]) -> None:
-        """Take a part of `marks`."""
+        """Load one of the parts that `snapshot_items` returned."""
         for place, *mark in rows(part, 5):
             self._marks[place] = Mark(*mark)
             if mark[0] is not None:
                 self._holders[mark[0]] = place
 
     def restore_done(self, part: list[Any]) -> None:
-        """Take a part of `done`."""
+        """Load one of the parts that `snapshot_reserved_keys` returned."""
         self._done.update(rows(part, 2))
 
 

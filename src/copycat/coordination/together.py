@@ -1,7 +1,7 @@
-"""Several things that one body holds: all of them, or none.
+"""Scopes that hold several grants for one body: either all of them, or none.
 
-They are claimed in an order that is the same everywhere. So two programs that want the same two locks never wait for
-each other, however they name them. All are given back at once.
+`hold_all` acquires locks in a global order. Two programs that need the same locks therefore never deadlock, regardless
+of the order in which they list them. All grants are released together.
 """
 
 import asyncio
@@ -28,11 +28,11 @@ E = TypeVar("E", bound=Grant)
 
 @formerly("stand_in", "leave")
 class HeldTogether(AsyncScope, Generic[R]):
-    """A scope around other scopes, with one body.
+    """An `async with` scope that combines several scopes around a single body.
 
     Args:
-        enter: enters them one after the other, and appends each at once to the list that it is given. Its result is
-            what the body gets.
+        enter: Enters the inner scopes one by one, and appends each to the given list as soon as it has been entered.
+            Its result is the value of the `as` clause.
     """
 
     def __init__(self, enter: Callable[[list[HeldScope[Any]]], Awaitable[R]]) -> None:
@@ -50,7 +50,7 @@ class HeldTogether(AsyncScope, Generic[R]):
         try:
             return await enter(self._scopes)
         except BaseException:
-            await self._leave(CancelledError())  # the body never began
+            await self._leave(CancelledError())  # the body never started
             raise
 
     async def __aexit__(
@@ -59,11 +59,15 @@ class HeldTogether(AsyncScope, Generic[R]):
         await self._leave(reason(error))
 
     def _stand_in(self, is_caller: Callable[[], bool]) -> list[Grant]:
-        """Stand in, as a HeldScope does."""
+        """Make the entering task a proxy for a body that runs elsewhere, and return the grants of all scopes."""
         return [scope._stand_in(is_caller) for scope in self._scopes]
 
     async def _leave(self, error: BaseException | None) -> None:
-        """Give back everything at once: the body has ended for this `reason`. Raises the loss of any, if that is it."""
+        """Release all grants together after the body has finished or raised `error`.
+
+        Raises:
+            LostError: If any grant was lost, unless the body raised an unrelated error.
+        """
         losses: list[LostError] = []
         ended: list[tuple[HeldScope[Any], Future[bool] | None, BaseException | None]] = []
         why = error
@@ -72,7 +76,7 @@ class HeldTogether(AsyncScope, Generic[R]):
                 ended.append((scope, scope._end(why), why))
             except LostError as loss:
                 losses.append(loss)
-                why = why or CancelledError()  # the others are as those of a body that was cancelled
+                why = why or CancelledError()  # release the others as if the body had been cancelled
         for scope, released, why in ended:
             try:
                 await scope._see_off(released, why)
@@ -106,17 +110,22 @@ def hold_all(
 @overload
 def hold_all(*scopes: HeldScope[Any], timeout: float | None = ...) -> HeldTogether[tuple[Any, ...]]: ...
 def hold_all(*scopes: HeldScope[Any], timeout: float | None = None) -> HeldTogether[tuple[Any, ...]]:
-    """A scope that holds several locks, all or none: `async with hold_all(stock.hold(), orders.hold(7)) as held`.
+    """Return a scope that holds several locks: `async with hold_all(stock.hold(), orders.hold(7)) as held`.
 
-    When one of them is lost the body is cancelled, and LockLostError is raised.
+    Copycat always acquires the locks in the same order, so two programs cannot deadlock, regardless of the order of the
+    arguments. If entering fails, no lock is held.
 
-    Raises ConfigurationError at once for an argument that is not a scope, and for a lock that is named twice. Entering
-    raises LockTimeoutError when time is up, and NoAnswerError when the cluster did not answer, with nothing held.
+    If any of the locks is lost, the body is cancelled, and LockLostError is raised.
 
     Args:
-        scopes: of locks, read-write locks, semaphores. The body gets what each gives, in this order. Copycat always
-            acquires them in the same order, so two programs cannot deadlock, whichever order they name.
-        timeout: seconds to wait for all of them together; 0: not at all; None: no limit.
+        *scopes: Scopes of locks, read-write locks or semaphores. The body receives a tuple of their values, in argument
+            order.
+        timeout: Total seconds to wait for all locks. Zero means not to wait, and None means no limit.
+
+    Raises:
+        ConfigurationError: Immediately, if an argument is not a scope, or if a lock is given twice.
+        LockTimeoutError: On entering, if the timeout expires.
+        NoAnswerError: On entering, if the cluster did not respond.
     """
     seconds = check_timeout(timeout, is_wait=True)
     if not scopes:
@@ -156,20 +165,20 @@ def hold_all(*scopes: HeldScope[Any], timeout: float | None = None) -> HeldToget
 def _noted(
     scope: HeldScope[Any], make: Callable[[], ClaimFuture], asked: list[tuple[Claimant, ClaimFuture]]
 ) -> ClaimFuture:
-    """Make the claim of a scope, and append it."""
+    """Send a scope's lock request with `acquire`, and append the request to `requests`."""
     claim = make()
     asked.append((scope._claimant, claim))
     return claim
 
 
 def _at_once(make: Callable[[], ClaimFuture]) -> ClaimFuture:
-    """Make a claim, and give it up if the answer of the cluster grants nothing."""
+    """Send a lock request, and withdraw it unless the cluster grants it immediately."""
     claim = make()
 
     def look(answered: Future[Any]) -> None:
         if claim.done():
             return
-        if claim.answered is not answered:  # the session was lost, and the claim was sent again
+        if claim.answered is not answered:  # the session was lost, and the request was resent
             claim.answered.add_done_callback(look)
             return
         claim.set_exception(LockTimeoutError(f"{claim.what}: another has it"))
@@ -180,6 +189,6 @@ def _at_once(make: Callable[[], ClaimFuture]) -> ClaimFuture:
 
 
 def place_of(scope: HeldScope[Any]) -> tuple[bytes, int, bytes]:
-    """Return the place of what a scope holds in the order of all things."""
+    """Return the sort key that defines the global acquisition order: cluster id, resource id and lock key."""
     claimant = scope._claimant
     return claimant.session.cluster_id, claimant._target, scope._place

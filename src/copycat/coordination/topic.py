@@ -1,7 +1,7 @@
-"""DistributedTopic: every listener gets each message once, in one order.
+"""A publish-subscribe topic, in which all listeners receive each message once and in the same order.
 
-The state machine only stores who listens. Messages are in the log, and in the sessions' queues until an acknowledgement
-is in the log. The servers never decode them.
+The state machine stores only the listeners. Messages are in the log, and in each session's event queue until its
+acknowledgement is in the log. The servers never decode them.
 
 Source: protocol §6, §7.1.
 """
@@ -36,25 +36,25 @@ from copycat.util.listeners import Listener
 
 M = TypeVar("M")
 
-PUBLISH: Final = 1  # message -> how many handles will hear it
+PUBLISH: Final = 1  # message -> the number of receiving handles
 LISTEN: Final = 2
 UNLISTEN: Final = 3
-PUBLISH_ABOUT: Final = 4  # key, message -> how many handles will hear it
+PUBLISH_ABOUT: Final = 4  # key, message -> the number of receiving handles
 LISTEN_ABOUT: Final = 5  # key
 UNLISTEN_ABOUT: Final = 6  # key
 
 LISTENERS: Final = 16  # -> how many handles listen
 
 MESSAGE: Final = 1  # event: message
-DELETED: Final = 2  # event: to every handle that listens, when the topic is gone
-ABOUT: Final = 3  # event, to those who listen for its key alone: key, message
+DELETED: Final = 2  # event: sent to every listening handle when the topic is deleted
+ABOUT: Final = 3  # event, for the listeners of a single key: key, message
 
 BEHIND_MAX: Final = 65_536
-"""How many messages an iterator may fall behind before it gives up rather than take memory without bound."""
+"""The number of unread messages at which a `messages` iterator fails, which bounds its memory use."""
 
 
 class TopicMachine(StateMachine, name="copycat.topic", version=2, upgrades=1):
-    """The topic on a server: the handles that listen. Since version 2 to messages about one key, too."""
+    """The state machine of DistributedTopic, which stores the listening handles. Version 2 adds message keys."""
 
     def __init__(self) -> None:
         self._audience = Audience(may_miss=True)
@@ -124,17 +124,20 @@ _INSTEAD: Final = {
 
 
 class DistributedTopic(Resource, Generic[M], machine=TopicMachine, instead=_INSTEAD):
-    """A topic shared by path. `await cc.create("news", DistributedTopic[str])`.
+    """A publish-subscribe topic: `await cc.create("news", DistributedTopic[str])`.
 
-    A message reaches every handle that listened, and whose session lived, when it was published: once, and in the order
-    of publishing, which is the same for all; the publisher's own handle too, if it listens. Nothing is kept for later:
-    a new listener gets only what is published from then on.
+    A message reaches every handle that is listening, with a live session, when it is published. That includes the
+    publisher's own handle. All listeners receive each message once, in the same order. Messages are not retained, so a
+    new listener receives only later messages.
 
-    A message can have a `key`, of the types that a map allows. A listener with a `key` gets only its messages.
+    A message can have a `key` of any type that a map allows. A listener with a `key` receives only the messages with
+    that key.
 
-    Messages are what the serializer encodes, at most 1 MiB, not None. With `DistributedTopic[News]` they arrive as
-    News; messages of other types are logged and skipped. Calls raise at once: SerializationError for a message of the
-    wrong type; TooLargeError; ClosedError after `close()`. Futures raise what `Resource` says.
+    Messages are anything that the serializer can encode, up to 1 MiB, except None. With `DistributedTopic[News]`, they
+    are decoded as News, and messages of other types are logged and skipped.
+
+    Calls immediately raise SerializationError for a message of the wrong type, TooLargeError for one that is too large,
+    and ClosedError after `close()`. For other errors, see `Resource`.
     """
 
     def __init__(self, context: ResourceContext) -> None:
@@ -147,7 +150,7 @@ class DistributedTopic(Resource, Generic[M], machine=TopicMachine, instead=_INST
             lambda: self.command(LISTEN, what="on_message"),
             lambda: self.command(UNLISTEN, timeout=None, what="close a listener"),
         )
-        self._first = self  # of this handle and its twins: the one that listens
+        self._first = self  # copies listen through this original handle
         self._about: dict[bytes, Subscription[M]] = {}  # by key
         self.on_event(MESSAGE, self._on_message, keeps_handle=False)
         self.on_event(DELETED, self._on_deleted, keeps_handle=False)
@@ -155,10 +158,10 @@ class DistributedTopic(Resource, Generic[M], machine=TopicMachine, instead=_INST
     def publish(
         self, message: M, *, key: Any = None, timeout: Timeout = ..., guard: Guards | None = None
     ) -> Future[int]:
-        """Publish. The result, once the message is committed, is how many handles it was sent to.
+        """Publish a message. Once it is committed, return the number of handles that it was sent to.
 
         Args:
-            key: what the message is about; None: nothing in particular.
+            key: An optional key by which listeners can filter messages.
         """
         if key is None:
             return self.command(PUBLISH, self._encode(message), timeout=timeout, guard=guard, what="publish")
@@ -168,13 +171,17 @@ class DistributedTopic(Resource, Generic[M], machine=TopicMachine, instead=_INST
     def on_message(
         self, callback: Callable[[M], object], *, key: Any = None, on_gap: OnGap | None = None
     ) -> HandoverFuture[Listener[M]]:
-        """Call `callback(message)` with every message published from now on. The result is a Listener, which is active
-        by then. Cancelling this call closes it.
+        """Call `callback(message)` for every message that is published from now on.
+
+        Cancelling this call closes the listener.
 
         Args:
-            key: only messages with this key; None: all.
-            on_gap: called when some may have been missed, because the client was too slow, or lost its session. None:
-                log it.
+            key: Receive only messages with this key. None receives all messages.
+            on_gap: Called when messages may have been missed, because the client was too slow or lost its session. With
+                None, a warning is logged instead.
+
+        Returns:
+            A Listener, which is already active.
         """
         return self._listen(key, callback, on_gap)
 
@@ -202,13 +209,15 @@ class DistributedTopic(Resource, Generic[M], machine=TopicMachine, instead=_INST
         return self._first.command(UNLISTEN_ABOUT, about, timeout=None, what="close a listener")
 
     async def messages(self, *, key: Any = None) -> AsyncIterator[M]:
-        """The messages published from the first `async for` step on, until the loop is left.
-
-        Raises ClosedError when the handle or the client is closed, UnknownResourceError when the topic is deleted,
-        OverloadedError when the loop falls 65,536 messages behind.
+        """Iterate over the messages that are published from the first iteration on, until the loop exits.
 
         Args:
-            key: only messages with this key; None: all.
+            key: Receive only messages with this key. None receives all messages.
+
+        Raises:
+            ClosedError: If the handle or the client is closed.
+            UnknownResourceError: If the topic is deleted.
+            OverloadedError: If the loop falls 65,536 messages behind.
         """
         waiting: deque[M] = deque()
         ends: list[CopycatError] = []
@@ -248,7 +257,8 @@ class DistributedTopic(Resource, Generic[M], machine=TopicMachine, instead=_INST
         try:
             message: M = self._decode(data)
         except DecodeError:
-            message = self.decode(data, self._type, "a message", Outcome.APPLIED)  # for an error that names the topic
+            # Raises an error that names the topic.
+            message = self.decode(data, self._type, "a message", Outcome.APPLIED)
         return message
 
     def _on_deleted(self, _index: int) -> None:
