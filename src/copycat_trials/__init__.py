@@ -1,4 +1,4 @@
-"""The laboratory of Copycat: what its clients do, which faults they must bear, and how that is judged.
+"""Fault-injection tests of Copycat: client workloads, faults, and checkers for the recorded histories.
 
-`copycat simulate` and `copycat chaos` are its commands. What programs use for their own tests is in `copycat.testing`.
+This package implements `copycat simulate` and `copycat chaos`. The tools for users' own tests are in `copycat.testing`.
 """

@@ -1,11 +1,11 @@
-"""Faults: every kind, how it is drawn, and what it does.
+"""The faults of a simulated cluster, each with a function that draws its arguments and one that injects it.
 
-They stay survivable. Those that lose a disk (`loses_disk`) leave a majority of sound ones, and so do those that last
-until the verdict (`for-good`). Members also join, leave, get and lose their votes, hand over and are upgraded. None of
-that is a fault, but all of it may happen during one.
+All faults are survivable. Faults that destroy a disk (`loses_disk`) and permanent faults (`for-good`) leave a quorum of
+healthy members. The table also includes joins, removals, promotions, demotions, leadership transfers and upgrades.
+These are not failures, but they can happen during one.
 
-FAULTS are for a simulated cluster. Real processes, and processes that share a directory, have many of them, and a few
-of their own: see `chaos.faults` and `shared.run`.
+Real processes, and processes that share a directory, reuse many of these faults and add a few of their own. See
+`chaos.faults` and `shared.run`.
 """
 
 from collections.abc import Awaitable, Callable
@@ -32,7 +32,7 @@ def _cut_power(ground: Ground, members: tuple[str, ...]) -> End:
 
 
 def _stop(cluster: SimulatedCluster, member: str) -> End:
-    """Stop a member in order, and start it again."""
+    """Shut a member down gracefully, and return a function that restarts it."""
     cluster.stop(member)
     return partial(cluster.revive, member)
 
@@ -48,10 +48,10 @@ def _draw_storm(chance: Chance[SimulatedCluster]) -> Arguments:
 
 
 def _storm(cluster: SimulatedCluster, members: tuple[str, ...], pause: float, times: float, power: float) -> None:
-    """One after another goes down and comes back at once, in the middle of elections.
+    """Crash and quickly restart members one after another, so that elections are interrupted.
 
     Args:
-        power: 1 when its machine stops, 0 when its process does.
+        power: 1 for power failures, or 0 to kill only the processes.
     """
 
     def strike(name: str) -> None:
@@ -81,14 +81,14 @@ def _draw_sides(chance: Chance[Ground]) -> Arguments:
     there = chance.ground.there()
     members = [name for name in names if name in there]
     if len(members) % 2 == 0 and chance.chooser.random() < 0.7:
-        # Halves: neither is a majority, but a mistake may take both for one.
+        # Split the members evenly. Neither half is a quorum, but a bug could treat both as one.
         side = [*members[: len(members) // 2], *(name for name in names[:at] if name not in members)]
         return {"side": tuple(side), "other": tuple(name for name in names if name not in side)}
     return {"side": tuple(names[:at]), "other": tuple(names[at:])}
 
 
 def _draw_bridge(chance: Chance[Ground]) -> Arguments | None:
-    """Two halves that see only one member in common, and all the clients."""
+    """Draw a partition into two halves, both of which can still reach one middle member and all clients."""
     names = chance.ground.there()
     if len(names) < 3:
         return None
@@ -98,7 +98,7 @@ def _draw_bridge(chance: Chance[Ground]) -> Arguments | None:
 
 
 def _draw_sides_of_a_leader(chance: Chance[Ground]) -> dict[str, tuple[str, ...]] | None:
-    """A member, the leader rather than another, with some clients, or all of them; and all the others."""
+    """Draw a partition that separates one member, usually the leader, and some or all clients from the other hosts."""
     names = chance.ground.there()
     clients = chance.ground.living_clients()
     if len(names) < 3:
@@ -123,13 +123,15 @@ def _draw_old_leader(chance: Chance[SimulatedCluster]) -> Arguments | None:
 def _return_old_leader(
     cluster: SimulatedCluster, side: tuple[str, ...], other: tuple[str, ...], seconds: float, down: float, anew: float
 ) -> None:
-    """A leader is cut off, with clients that write to it alone. It comes back at the very moment in which its successor
-    dies: what they wrote, and what was committed meanwhile, compete in the next election.
+    """Partition a leader with some clients, then reconnect it at the moment when the new leader crashes.
+
+    The old leader's uncommitted entries then compete in the next election with the entries that were committed
+    meanwhile.
 
     Args:
-        seconds: until it is back
-        down: until the other is
-        anew: 1 when it starts again as it comes back.
+        seconds: The duration of the partition.
+        down: How long the new leader stays down, in seconds.
+        anew: 1 to restart the old leader when it is reconnected.
     """
     mend = cluster.partition(side, other)
 
@@ -147,7 +149,10 @@ def _return_old_leader(
 
 
 def _draw_standstill(chance: Chance[SimulatedCluster]) -> Arguments | None:
-    """One at a time, for it needs a majority that works. With a visit it lasts until sessions have ended."""
+    """Draw the arguments of a leader stall, or return None if a member is already paused.
+
+    The fault needs a working quorum. If it includes a `visit`, it lasts long enough for sessions to expire.
+    """
     if any(node.host is not None and node.host.is_paused for node in chance.ground.nodes.values()):
         return None
     sides = _draw_sides_of_a_leader(chance)
@@ -173,16 +178,18 @@ def _stand_still(
     visit: float,
     awake: float,
 ) -> None:
-    """A leader whose disk is slow, and that does not reach one member, stands still; it is cut off with some clients.
-    Clients change sides, and it wakes, and has yet to notice that others elected another.
+    """Pause a leader until it is deposed, and then let clients reach it before it notices.
+
+    First the leader's disk is slowed, and its link to one member is cut. Then it is paused, and partitioned together
+    with some clients. When it resumes, a different set of clients is on its side.
 
     Args:
-        turned: its side from then on.
-        disk: seconds for each job; 0: it is as fast as ever.
-        asleep: how many seconds it stands still, and is on its own after that.
-        awake: how many seconds it stands still, and is on its own after that.
-        visit: for how many seconds more it stands still while its clients reach the others, where they may begin
-            sessions of which it knows nothing.
+        turned: The hosts on the leader's side after it resumes.
+        disk: The maximum duration of each disk job, in seconds. 0 leaves the disk at normal speed.
+        asleep: How long the leader is paused and partitioned, in seconds.
+        visit: How many more seconds the leader stays paused while its clients can reach the other members, where they
+            may open sessions that it does not know.
+        awake: How long the leader stays partitioned after it resumes, in seconds.
     """
     leader = side[0]
     everywhere = (*side, *other)
@@ -203,7 +210,7 @@ def _stand_still(
         def wake() -> None:
             rest = [name for name in everywhere if name not in turned]
             cluster.later(awake, cluster.partition([leader], rest))
-            cluster.later(awake, cluster.partition(turned[1:], rest, refusing=True))  # so that they turn at once
+            cluster.later(awake, cluster.partition(turned[1:], rest, refusing=True))  # makes clients switch at once
             resume()
 
         cluster.later(asleep, let_visit)
@@ -212,7 +219,7 @@ def _stand_still(
 
 
 def draw_link(chance: Chance[Ground]) -> dict[str, Value]:
-    """Draw from whom to whom, one of them a member: clients do not talk to one another."""
+    """Draw the source and target of a link. At least one is a member, because clients do not connect to each other."""
     member = chance.chooser.choice(chance.ground.there())
     pair = [member, next(name for name in chance.hosts() if name != member)]
     chance.chooser.shuffle(pair)
@@ -226,7 +233,7 @@ def _draw_flap(chance: Chance[Ground]) -> Arguments:
 
 
 def _flap(cluster: SimulatedCluster, source: str, target: str, down: float, up: float, times: float) -> None:
-    """A link goes and comes."""
+    """Block and unblock a link repeatedly."""
     cluster.note("flapping link", source, target)
     for number in range(int(times)):
         at = number * (down + up)
@@ -240,7 +247,7 @@ def _draw_slow_link(chance: Chance[Ground]) -> Arguments:
 
 
 def _spoil_network(cluster: SimulatedCluster, stall: float, cut: float) -> End:
-    """Packets are lost everywhere: writes come late, and connections break."""
+    """Simulate packet loss on all links, which delays writes and breaks connections."""
     network = cluster.network
     cluster.note("bad network")
     network.set_rule(replace(network.rule, stall=stall, cut=cut, stall_seconds=(0.02, 1.0)))
@@ -249,12 +256,13 @@ def _spoil_network(cluster: SimulatedCluster, stall: float, cut: float) -> End:
 
 # -- disks and clocks --------------------------------------------------------------------------------------------------
 
-OUTLASTING_JOBS = 6  # of a slow disk: a snapshot takes more, and what is installed fewer
-DRIFT_MAX = 0.01  # of clocks: far below what a lease and the end of a session allow for
+# The disk stays slow for this many jobs. Taking a snapshot needs more jobs, and installing one needs fewer.
+OUTLASTING_JOBS = 6
+DRIFT_MAX = 0.01  # far below the clock drift that leases and session timeouts tolerate
 
 
 def _draw_spare_member(chance: Chance[SimulatedCluster]) -> dict[str, Value] | None:
-    """Draw one whose disk may be lost: the others are a majority without it."""
+    """Draw a member whose disk can be lost without endangering the quorum, or return None."""
     name = chance.member()
     return {"member": name} if chance.ground.membership.may_lose(name) else None
 
@@ -278,7 +286,7 @@ def _wipe(cluster: SimulatedCluster, member: str) -> None:
 
 
 def _draw_late_snapshot(chance: Chance[SimulatedCluster]) -> Arguments | None:
-    """Draw a follower, and while it is cut off the others need time to take two."""
+    """Draw a follower to partition, for long enough that the other members can take two snapshots."""
     leader = chance.ground.leader()
     names = [name for name in chance.ground.there() if name != leader]
     if len(names) < 2:
@@ -288,12 +296,14 @@ def _draw_late_snapshot(chance: Chance[SimulatedCluster]) -> Arguments | None:
 
 
 def _outlast(cluster: SimulatedCluster, member: str, seconds: float, cut: float) -> None:
-    """A member takes a snapshot on a slow disk, and is cut off meanwhile. When it is back it may have to go on from its
-    leader's, and then ends its own, of a state that is gone.
+    """Partition a member while it takes a snapshot on a slow disk.
+
+    After the partition, the member may have to install the leader's snapshot, and then finishes its own snapshot of a
+    state that is obsolete.
 
     Args:
-        seconds: for each job of the disk, of OUTLASTING_JOBS.
-        cut: seconds until it is back.
+        seconds: The maximum duration of each disk job. The disk stays slow for SLOW_SNAPSHOT_JOBS such jobs.
+        cut: The duration of the partition, in seconds.
     """
 
     def take_snapshot(name: str) -> None:
@@ -311,7 +321,7 @@ def _outlast(cluster: SimulatedCluster, member: str, seconds: float, cut: float)
 
 
 async def _quietly(call: Callable[[], Awaitable[object]]) -> None:
-    """Make this call of a member, whatever becomes of it: it may have stopped, or lead no more."""
+    """Await a call to a member, and ignore CopycatError, because the member may have stopped or been deposed."""
     try:
         await call()
     except CopycatError:
@@ -324,11 +334,14 @@ def _draw_jump(chance: Chance[Ground]) -> Arguments:
 
 
 AWAIT_SECONDS = 0.1
-AWAY_SECONDS = 2.0  # of a leader that dies when a member has forgotten
+AWAY_SECONDS = 2.0  # for a leader that is crashed after another member lost data
 
 
 def _draw_forgotten(chance: Chance[SimulatedCluster]) -> Arguments | None:
-    """Draw a member, or two that do not lead: only those that they followed can tell what they lack."""
+    """Draw the arguments of a data loss on one member or on two followers.
+
+    Two members must both be followers, because only their leader can detect which entries they lost.
+    """
     chooser = chance.chooser
     leader = chance.ground.leader()
     followers = [member.id for member in chance.ground.membership.voters if member.id != leader]
@@ -345,14 +358,16 @@ def _draw_forgotten(chance: Chance[SimulatedCluster]) -> Arguments | None:
 def _forget(
     cluster: SimulatedCluster, members: tuple[str, ...], kind: str, age: float, down: float, strike: float
 ) -> None:
-    """Members lose what they have acknowledged, and start as always.
+    """Make members lose data that they have acknowledged, and then restart them normally.
 
     Args:
-        kind: "copy", their directories are put back to what they are now, after `age` seconds; "last", the last record
-            of each log has rotted then; "new", they are empty.
-        down: seconds until they start, or longer: until all others are there, which can tell them what they lack.
-        strike: seconds from then on until the leader dies, and another member comes back that has missed everything
-            since `age` began; 0: none of that.
+        kind: "copy" rolls each data directory back to its current contents, "last" corrupts the last record of each
+            log, and "new" erases the directories.
+        age: The delay before the data is lost, in seconds.
+        down: The minimum delay before the restart, in seconds. The restart also waits until the other members are
+            reachable, so that they can detect the loss.
+        strike: The delay from the restart until the leader crashes, in seconds. A member that has been partitioned
+            since the fault began returns at that moment. 0 disables this step.
     """
     leader = cluster.leader()
     nodes = cluster.nodes
@@ -360,12 +375,13 @@ def _forget(
     files = {name: nodes[name].copy() for name in members if nodes[name].may_start}
     others = [member.id for member in cluster.membership.voters if member.id not in members]
     if kind == "copy" and not others:
-        return  # such a copy names no other member, and leads until one reaches it: docs/topics/durability.md
+        # A rolled-back sole voter leads until another member reaches it. See docs/topics/durability.md.
+        return
     late = [name for name in others if name != leader][:1] if strike and leader in others else []
     mend = cluster.partition(late, [name for name in nodes if name not in late], refusing=True)
 
     def forget() -> None:
-        # Those that started since have forgotten what these had acknowledged to them.
+        # A member that has restarted meanwhile no longer knows which entries these members acknowledged.
         if not cluster.membership.may_lose(*members) or any(nodes[name].host is not hosts[name] for name in hosts):
             mend()
             return
@@ -394,18 +410,19 @@ def _forget(
     cluster.later(age, forget)
 
 
-# -- members that come and go ------------------------------------------------------------------------------------------
+# -- membership changes and leadership transfers -----------------------------------------------------------------------
 
 MEMBERS_MAX = 5
-FEW_VOTERS = 3  # of fewer none can be done without, and of these none that others need
-HAND_OVER_SECONDS = 1.0  # within which one that was asked for is looked out for, so often:
+# Voters are added up to this size. A smaller cluster cannot spare any member, and this size only one.
+FEW_VOTERS = 3
+HAND_OVER_SECONDS = 1.0  # how long to watch for the election that a requested transfer causes
 LOOK_SECONDS = 0.0005
-KNOWN_ELECTIONS = 4  # election timeouts, after which a leader knows who is away
+KNOWN_ELECTIONS = 4  # election timeouts after which a leader has noticed which members are down
 SILENT_HEIR = "leadership was handed to silence"
-SILENT_HEIRS_MAX = 2  # in a simulation: each costs some hundred commands
-RUSH_SECONDS = 0.1  # after which all clients are at it
+SILENT_HEIRS_MAX = 2  # per simulation, because each costs a few hundred commands
+RUSH_SECONDS = 0.1  # time for all clients to start their burst of requests
 LATE_SECONDS = 0.03
-HELD_BACK_SHARE = 0.25  # of the members that are upgraded
+HELD_BACK_SHARE = 0.25  # the fraction of upgraded members that get `level_max=1`
 
 
 def _draw_join(chance: Chance[SimulatedCluster]) -> Arguments | None:
@@ -417,13 +434,13 @@ def _draw_join(chance: Chance[SimulatedCluster]) -> Arguments | None:
 
 
 def _join(cluster: SimulatedCluster, member: str, vote: float) -> None:
-    """vote: 1 when it is to have one, else 0; without, it may come in the middle of another change."""
+    """Start a new member, as a voter if `vote` is 1. Only a learner may join during another membership change."""
     if not vote or not cluster.membership.is_changing:
         cluster.join(member, vote=bool(vote))
 
 
 def _draw_reinforcement(chance: Chance[SimulatedCluster]) -> Arguments | None:
-    """A member that shall vote, be there one or not, where few do."""
+    """Draw a learner to promote or a new member to add, if the cluster has few voters."""
     membership = chance.ground.membership
     nodes = chance.ground.nodes
     if membership.is_changing or len(membership.voters) > FEW_VOTERS:
@@ -446,7 +463,7 @@ def _draw_removed(chance: Chance[SimulatedCluster]) -> Arguments | None:
 
 
 def _remove(cluster: SimulatedCluster, member: str, kind: str) -> None:
-    """kind: "leave", it does so by itself; or "removed", from outside."""
+    """Remove a member, at its own request if `kind` is "leave", or by an administrator if it is "removed"."""
     if kind == "leave":
         cluster.membership.let_leave(member)
     else:
@@ -462,7 +479,12 @@ def _draw_voter(chance: Chance[SimulatedCluster]) -> Arguments | None:
 
 
 def _change_vote(cluster: SimulatedCluster, member: str, kind: str, cut: float) -> None:
-    """kind: "promote" or "demote". cut: seconds for which the leader that is asked is cut off from the members."""
+    """Promote or demote a member.
+
+    Args:
+        kind: "promote" or "demote".
+        cut: How long the leader is then partitioned from the other members, in seconds.
+    """
     cluster.membership.ask(Change(kind), member)
     if cut:
         _cut_off(cluster, cluster.leader(), cut)
@@ -473,7 +495,7 @@ def _draw_cut(chance: Chance[SimulatedCluster], share: float) -> float:
 
 
 def _cut_off(cluster: SimulatedCluster, leader: str, seconds: float) -> None:
-    """From the other members, but not from clients and those who change members."""
+    """Partition the leader from the other members, but not from clients or the administrator, for `seconds`."""
     cluster.later(seconds, cluster.partition([leader], [name for name in cluster.nodes if name != leader]))
 
 
@@ -484,7 +506,12 @@ def _draw_heir(chance: Chance[SimulatedCluster]) -> Arguments | None:
 
 
 def _hand_over(cluster: SimulatedCluster, member: str, cut: float) -> None:
-    """cut: seconds for which the old leader, once another campaigns, is cut off from the members, but for clients."""
+    """Request a leadership transfer to `member`.
+
+    Args:
+        cut: How long the old leader is partitioned from the other members once one of them campaigns, in seconds.
+            Clients can still reach it.
+    """
     leader = cluster.leader()
     until = cluster.now + HAND_OVER_SECONDS
     term = cluster.term(leader)
@@ -501,7 +528,7 @@ def _hand_over(cluster: SimulatedCluster, member: str, cut: float) -> None:
 
 
 def _draw_unwise(chance: Chance[SimulatedCluster]) -> Arguments | None:
-    """A change after which those who are there would be no majority: of those who are away, or will be."""
+    """Draw members to take down, and a removal or demotion that would leave the live voters without a quorum."""
     membership = chance.ground.membership
     chooser = chance.chooser
     voters = [member.id for member in membership.voters]
@@ -519,7 +546,7 @@ def _draw_unwise(chance: Chance[SimulatedCluster]) -> Arguments | None:
 
 
 def _change_unwisely(cluster: SimulatedCluster, members: tuple[str, ...], member: str, kind: str) -> End:
-    """An operator asks for this while these are away, and have been for long enough for a leader to know it."""
+    """Crash `members`, wait until the leader has noticed, and then request a change that would lose the quorum."""
     cluster.crash(*(name for name in members if name not in cluster.hindrances.members))
 
     def ask() -> None:
@@ -539,11 +566,13 @@ def _draw_silent_heir(chance: Chance[SimulatedCluster]) -> Arguments | None:
 
 
 def _hand_over_to_silence(cluster: SimulatedCluster, member: str, kind: str) -> End:
-    """Let the leader hand over to a member that falls silent at that moment, while all clients have much to do.
+    """Transfer leadership to a member that stops responding at that moment, during a burst of client requests.
+
+    The leader is also paused briefly, so that it handles the transfer and the queued requests in one event-loop
+    iteration.
 
     Args:
-        kind: "paused" or "dead". The leader itself comes to it late, so that all that has come meanwhile is taken in
-            one turn.
+        kind: How the transferee fails: "paused" or "dead".
     """
     node = cluster.nodes[cluster.leader()]
     silenced = cluster.nodes[member].host
@@ -572,8 +601,11 @@ def _hand_over_to_silence(cluster: SimulatedCluster, member: str, kind: str) -> 
 
 
 def _draw_upgrade(chance: Chance[SimulatedCluster]) -> Arguments | None:
-    """Draw one of those that run an earlier release, first of those that vote; else of those that hold levels back;
-    else any."""
+    """Draw a member to upgrade.
+
+    The order of preference is voters on an earlier release, other members on an earlier release, members that hold
+    feature levels back, and then any member.
+    """
     releases = chance.ground.releases
     hindered = chance.ground.hindrances.members
     earlier = [name for name in releases.behind if releases[name].machines is not releases.latest.machines]
@@ -587,16 +619,16 @@ def _draw_upgrade(chance: Chance[SimulatedCluster]) -> Arguments | None:
 
 
 def _upgrade(cluster: SimulatedCluster, member: str, kind: str) -> None:
-    """kind: "held-back", it runs the latest release and wants no level to rise; or "free"."""
+    """Upgrade a member to the latest release, with `level_max=1` if `kind` is "held-back" rather than "free"."""
     latest = cluster.releases.latest
     cluster.releases.upgrade(member, replace(latest, options={"level_max": 1}) if kind == "held-back" else None)
 
 
-# -- before there is a cluster, and for good ---------------------------------------------------------------------------
+# -- faults during bootstrap, and permanent faults ---------------------------------------------------------------------
 
 
 def _renew(cluster: SimulatedCluster, member: str) -> End | None:
-    """A member loses its new directory, which is no loss before there is a cluster; afterwards this does nothing."""
+    """Erase a member's data directory during bootstrap, when that is harmless. Do nothing once the cluster exists."""
     if cluster.membership.is_formed:
         return None
     cluster.renew(member)
@@ -604,7 +636,7 @@ def _renew(cluster: SimulatedCluster, member: str) -> End | None:
 
 
 def _draw_minority(chance: Chance[SimulatedCluster]) -> Arguments | None:
-    """Members that the others can do without: one, or as many as may be."""
+    """Draw one voter, or the largest minority of voters, that the cluster can work without."""
     voters = [member.id for member in chance.ground.membership.voters]
     most = (len(voters) - 1) // 2
     if not most:
@@ -618,7 +650,7 @@ def _hinder(hindrance: Hindrance, cluster: SimulatedCluster, members: tuple[str,
         cluster.hinder(hindrance, *members)
 
 
-# -- the list ----------------------------------------------------------------------------------------------------------
+# -- the table of faults -----------------------------------------------------------------------------------------------
 
 
 def _a_member(chance: Chance[Ground]) -> Arguments:
@@ -720,4 +752,4 @@ FAULTS: dict[str, Fault] = {
         lasts=False,
     ),
 }
-"""Every fault of a simulated cluster by its name in scripts."""
+"""All faults of a simulated cluster, by the names that scripts use."""

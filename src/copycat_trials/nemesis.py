@@ -1,10 +1,11 @@
-"""The nemesis, which brings faults about on whatever ground, and what a fault is: how it is drawn, and what it does.
+"""The nemesis, which injects faults into a cluster, and the types that define a fault.
 
-Drawing and doing are separate. A drawn fault is an `Action`: names, numbers and times, which can be written down,
-repeated, and left out. So drawing changes nothing, and doing draws nothing. It must work in any state of the ground,
-also if members are already down, or up again, or have left.
+Drawing a fault's random arguments is separate from injecting it. A drawn fault is an `Action`, which consists of names,
+numbers and times, so it can be saved, replayed or omitted. Drawing must not change the cluster, and injecting must not
+use randomness. Injecting must work in any state of the cluster, even if members are already down, have restarted, or
+have left.
 
-`faults` has the list.
+The faults themselves are defined in the `faults` module.
 """
 
 import math
@@ -14,50 +15,50 @@ from inspect import signature
 from random import Random
 from typing import Any, Generic, Protocol, TypeVar
 
-DIGITS = 3  # of what is drawn: a script is read by people
-SOONEST = 10**-DIGITS  # or what is rounded would lie in the past
+DIGITS = 3  # drawn numbers are rounded, to keep scripts readable
+SOONEST = 10**-DIGITS  # keeps a rounded time from falling in the past
 SHORTEST_SECONDS = 0.05
 AGAIN_SECONDS = 0.5
 
 Value = str | float | tuple[str, ...]
-"""Of an argument: a host, a number, or some hosts."""
+"""The value of a fault's argument: a host name, a number, or a tuple of host names."""
 Arguments = Mapping[str, Value]
 End = Callable[[], object]
 
 
 class Ground(Protocol):
-    """The ground on which faults happen: a simulated cluster, real processes, or processes that share a directory.
+    """A cluster into which faults can be injected: simulated, real processes, or processes that share a directory.
 
-    Some faults ask for more, by the names that it has in a SimulatedCluster.
+    Some faults need further methods, which must have the same names as in SimulatedCluster.
     """
 
     @property
     def now(self) -> float:
-        """Seconds since the beginning."""
+        """The time since the run started, in seconds."""
 
     def call_at(self, at: float, call: Callable[..., object], *arguments: Any) -> object:
-        """Call this when `now` is `at`."""
+        """Schedule `call` for the time `at`, in seconds since the run started."""
 
     def leader(self) -> str:
-        """The member that leads, or one that might."""
+        """Return the name of the leader, or a best guess if the leader is unknown."""
 
     def there(self) -> list[str]:
-        """The members that have come and not left."""
+        """Return the names of the members that have been started and have not left the cluster."""
 
     def living_clients(self) -> list[str]:
-        """The clients that have not ended."""
+        """Return the names of the clients that are still alive."""
 
     def knows(self, name: str) -> bool:
-        """Whether a member or client of this name has ever come."""
+        """Return whether a member or client with this name has ever been started."""
 
     def crash(self, *names: str, power: bool = False) -> None:
-        """Kill these members or clients, or with `power` stop their machines."""
+        """Kill the named members or clients. With `power`, simulate a power failure of their machines."""
 
     def revive(self, *names: str) -> None:
-        """Start those of them that are down, and still of use."""
+        """Restart the named members if they are down, unless they are permanently out of service."""
 
     def pause(self, name: str) -> End:
-        """Let this process stand still. Returns what ends that."""
+        """Pause the named process, and return a function that resumes it."""
 
 
 G_co = TypeVar("G_co", bound=Ground, covariant=True)
@@ -65,9 +66,12 @@ G_co = TypeVar("G_co", bound=Ground, covariant=True)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Action:
-    """The fault of this name begins `at`, with these arguments, and ends at `until`; None: by itself, or never.
+    """One scheduled fault with concrete arguments. Times are in seconds since the run started.
 
-    Times in seconds since the beginning.
+    Attributes:
+        at: When the fault starts.
+        fault: The name of the fault.
+        until: When the fault is undone. None means that it ends by itself, or never.
     """
 
     at: float
@@ -76,17 +80,17 @@ class Action:
     until: float | None = None
 
     def hosts(self) -> Iterator[tuple[str, str]]:
-        """Yield the members and clients that it names, each after the name of its argument."""
+        """Yield (argument name, host name) for each member and client in the action's arguments."""
         for key, value in self.arguments.items():
             if key != "kind" and not isinstance(value, float | int):
                 yield from ((key, name) for name in ((value,) if isinstance(value, str) else value))
 
 
 class Chance(Generic[G_co]):
-    """The chance that the arguments of a fault are drawn from: luck, and the ground as it is.
+    """Picks random members, clients and durations for a fault's arguments, based on the cluster's current state.
 
     Args:
-        length: of a fault, at most.
+        duration_max: The maximum duration of a fault, in seconds.
     """
 
     def __init__(self, ground: G_co, chooser: Random, length: float) -> None:
@@ -95,41 +99,43 @@ class Chance(Generic[G_co]):
         self.length = length
 
     def member(self) -> str:
-        """One of the members, the leader rather than another."""
+        """Pick a random member, with a bias towards the leader."""
         return self.ground.leader() if self.chooser.random() < 0.4 else self.chooser.choice(self.ground.there())
 
     def members(self) -> tuple[str, ...]:
-        """One member, mostly; else several, or all."""
+        """Pick one random member, or occasionally two or all members."""
         names = self.ground.there()
         count = self.chooser.choice((1, 1, 1, 1, 2, len(names)))
         return (self.member(),) if count == 1 else tuple(self.chooser.sample(names, min(count, len(names))))
 
     def client(self, *, of: int = 1) -> str | None:
-        """A client that lives, if at least so many do."""
+        """Pick a random live client, or return None if fewer than `alive_min` clients are alive."""
         alive = self.ground.living_clients()
         return self.chooser.choice(alive) if len(alive) >= of else None
 
     def hosts(self) -> list[str]:
-        """All, in any order."""
+        """Return the names of all members and live clients, in random order."""
         names = [*self.ground.there(), *self.ground.living_clients()]
         self.chooser.shuffle(names)
         return names
 
     def seconds(self, low: float, high: float) -> float:
-        """Or any other number between them."""
+        """Pick a rounded random number between `low` and `high`, usually a duration."""
         return round(self.chooser.uniform(low, high), DIGITS)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fault:
-    """A kind of fault.
+    """A type of fault, defined by how its arguments are drawn and how it is injected.
 
     Attributes:
-        draw: arguments for `begin`, or None when it cannot be now. begin(ground, **arguments): do it, and return what
-            ends it.
-        lasts: whether it has an end, no sooner than after `shortest` seconds.
-        loses_disk: that of its `member`, for good.
-        brings: its `member` may be one more.
+        draw: Returns random arguments for `begin`, or None if the fault is not possible now.
+        begin: Called as `begin(cluster, **arguments)` to inject the fault. It may return a function that ends the
+            fault.
+        has_duration: Whether the nemesis ends the fault after a random time.
+        duration_min: The minimum of that time, in seconds.
+        loses_disk: Whether the fault permanently destroys the disk of its `member` argument.
+        may_add_member: Whether its `member` argument may name a new member.
     """
 
     draw: Callable[[Chance[Any]], Mapping[str, Any] | None]
@@ -141,7 +147,7 @@ class Fault:
 
     @property
     def takes(self) -> tuple[str, ...]:
-        """The names of its arguments."""
+        """The names of the fault's arguments, as used in scripts."""
         return tuple(signature(self.begin).parameters)[1:]
 
 
@@ -149,19 +155,23 @@ class Fault:
 
 
 def at_random(chooser: Random, kinds: Sequence[str]) -> Iterator[str]:
-    """Yield any of these, again and again; without any, nothing."""
+    """Yield random elements of `kinds` forever, or nothing if `kinds` is empty."""
     while kinds:
         yield chooser.choice(kinds)
 
 
 class Nemesis:
-    """Brings faults about, from `draw` or `follow` until `stop`. Each ends then at the latest, when all is healed.
+    """Injects random or scripted faults into a cluster until `stop` is called.
 
-    The same calls at the same times carry out both. So repeating the drawn `actions` leaves the same trace.
+    Faults that are still active then are ended by healing the cluster. Random and scripted faults make the same calls
+    at the same times, so replaying the recorded `actions` produces the same trace.
 
     Args:
-        faults: those that there are, by name. on_change(action, has_begun): one begins or ends. `actions`: what it has
-            done, in order.
+        faults: The available faults, by name.
+        on_change: Called as `on_change(action, has_begun)` when a fault starts or ends.
+
+    Attributes:
+        actions: The faults that have been injected so far, in order.
     """
 
     def __init__(
@@ -187,14 +197,14 @@ class Nemesis:
         before: float = math.inf,
         times: float = math.inf,
     ) -> None:
-        """Begin: a fault of each of these kinds, one after another, some at a time.
+        """Start injecting the faults that `kinds` names, in that order and at random times. Faults may overlap.
 
         Args:
-            pause: seconds between the beginnings of two, on average.
-            length: the most that one lasts.
-            first: seconds until the first one begins, at most.
-            before: none begins at this time or later.
-            times: how many begin, at most.
+            pause: The mean interval between the starts of two faults, in seconds.
+            length: The maximum duration of a fault, in seconds.
+            first: The maximum delay before the first fault, in seconds.
+            before: The time from which no further fault starts.
+            times: The maximum number of faults.
         """
         ground, chance = self.ground, Chance(self.ground, chooser, length)
 
@@ -210,8 +220,10 @@ class Nemesis:
         wait(times, first)
 
     def draw_in_order(self, chooser: Random, kinds: Sequence[str], *, at: float, length: float) -> None:
-        """Begin: a fault of each of these kinds, in this order, from that time on, each as soon as it can be: some
-        need members that have left meanwhile, and then others come."""
+        """Start injecting one fault of each type in `kinds`, in order, from the time `at` on.
+
+        If a fault is not possible, for example because members have left, a voter is added and the fault is retried.
+        """
         chance, left = Chance(self.ground, chooser, length), list(kinds)
 
         def act() -> None:
@@ -225,7 +237,7 @@ class Nemesis:
         self.ground.call_at(round(at, DIGITS), act)
 
     def _try(self, chance: Chance[Any], name: str) -> bool:
-        """Begin a fault of this kind, if there can be one now."""
+        """Draw and inject the named fault, and return whether that was possible in the cluster's current state."""
         now = self.ground.now
         fault = self._faults[name]
         arguments = fault.draw(chance) if self.ground.there() else None
@@ -236,7 +248,7 @@ class Nemesis:
         return True
 
     def follow(self, actions: Sequence[Action]) -> None:
-        """Begin: these, in the order of their times. What is late already is done at once."""
+        """Start injecting `actions` at their scheduled times. Overdue actions run immediately."""
         ordered = iter(sorted(actions, key=lambda action: action.at))
 
         def wait() -> None:
@@ -251,13 +263,13 @@ class Nemesis:
         wait()
 
     def stop(self) -> None:
-        """Begin nothing more, and end nothing more by itself: all will be healed."""
+        """Stop starting and ending faults. The caller is expected to heal the cluster."""
         self._is_over = True
 
     def _do(self, action: Action) -> None:
         self.actions.append(action)
         fault = self._faults[action.fault]
-        # In a cluster that an action was not drawn for, a member that joined there may never have come.
+        # A replayed action may name a member that joined in the original run, but not in this run.
         if not fault.brings and not all(self.ground.knows(name) for key, name in action.hosts() if key in ONE_BY_ONE):
             return
         end = fault.begin(self.ground, **action.arguments)
@@ -274,4 +286,4 @@ class Nemesis:
 
 
 ONE_BY_ONE = ("member", "members", "host", "client")
-"""Arguments that name whom a fault hits, and not on which side they are."""
+"""The arguments that name the hosts which a fault hits directly, as opposed to the sides of a partition."""

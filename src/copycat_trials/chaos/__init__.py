@@ -1,5 +1,5 @@
-"""Real servers and client processes under faults that come from outside; what `copycat chaos` does.
+"""The implementation of `copycat chaos`, which injects faults into real server and client processes.
 
-`run` starts everything, lets `faults` act on it, repairs it, and passes the history to `judge` and `timeline`. The
-servers are the ones that users run: nothing in them knows of the test.
+`run` starts the processes, injects `faults`, heals the cluster, and passes the history to `judge` and `timeline`. The
+servers are unmodified production servers, and all faults come from outside them.
 """

@@ -1,11 +1,12 @@
-"""One client process of a chaos run: the usual workload on real servers, and the history that it writes of it.
+"""One client process of a chaos run, which runs the standard workload on real servers and records a history.
 
     python -m copycat_trials.chaos.clients JOB
 
-Its stdin says when to stop. REST ends the calls; the process then prints RESTING and only listens. It ends when it has
-heard everything before the last entry of the ledger and the last message of the topic, or when its stdin ends. All
-processes use the same resources, with new keys and resources in each era. Besides, they ask each server by itself how
-long a ledger is, at SERIALIZABLE.
+When the process reads STOP_COMMAND on stdin, it stops sending requests, prints STOPPED_REPLY, and only listens. It
+exits when it has received the final ledger entry and the final topic message, or when stdin is closed.
+
+All client processes use the same resources, and switch to new keys and resources in each time period, called an era.
+They also read a ledger's length from each server individually, at SERIALIZABLE consistency.
 """
 
 import asyncio
@@ -36,15 +37,18 @@ WORKS = ("map", "value", "lock", "ledger", "topic", "reads")
 REST = "rest"
 RESTING = "resting"
 
-NUMBERS_STEP = 1000  # between the process numbers that one client process uses
-STAY_SECONDS = 0.05  # between two uses of a lock: eras are short
+NUMBERS_STEP = 1000  # between the history process numbers of one client process
+STAY_SECONDS = 0.05  # short, because eras are short
 POLL_SECONDS = 0.05
 
-LOOKERS = 3  # clients of each server that ask nothing else
-LOOK_SECONDS = 2.0  # between two of a looker's questions, on average
+LOOKERS = 3  # clients that only send SERIALIZABLE reads to one server
+LOOK_SECONDS = 2.0  # the mean interval between one reader's requests
 LOOK_SESSION_SECONDS = 30.0
-"""A client that is owed an answer for a second turns away, and never hears what a server that stood still says when it
-goes on. So lookers ask seldom, and have sessions that seldom need a word."""
+"""The session timeout of the clients that read from a single server.
+
+A client that waits a second for a response abandons the connection, and so misses the stale response that a paused
+server sends when it resumes. These readers therefore send few requests, and need few keep-alives.
+"""
 
 R = TypeVar("R")
 
@@ -54,14 +58,15 @@ class Job:
     """The arguments of a client process.
 
     Attributes:
-        members: the servers' addresses, as this process reaches them.
-        slot: which of the clients it is, from 0 on.
-        life: how many client processes there were before it, in all slots; its process numbers are life, life + 1000 ….
-        file: where its history goes.
-        began: when the run began, in seconds of the monotonic clock.
-        era: seconds.
-        pace: seconds between two calls of each kind, on average.
-        session: its timeout, in seconds.
+        members: The server addresses that this process connects to.
+        slot: The index of this client, from 0. A replacement process gets the same slot.
+        start_number: How many client processes were started earlier, in all slots. The process numbers in its history
+            are `start_number`, `start_number + 1000`, and so on.
+        file: The path of its history file.
+        run_started_at: The start of the run, in seconds on the monotonic clock.
+        era: How long the same keys and resources are used, in seconds.
+        pace: The mean interval between two calls of each workload, in seconds.
+        session: The session timeout, in seconds.
     """
 
     members: str
@@ -75,17 +80,20 @@ class Job:
     session: float
 
     def as_text(self) -> str:
-        """The job as one argument."""
+        """Encode the job as a single command-line argument."""
         return json.dumps(asdict(self))
 
 
 def client_of(members: str, **options: Any) -> Copycat:
-    """A client that keeps to these addresses: what servers say of one another leads around the proxies."""
+    """Create a client that uses only these addresses, because discovered addresses would bypass the proxies."""
     return Copycat(RaftClient(parse_members(members), discover=False, **options), timeout=CALL_SECONDS)
 
 
 class ProcessGround:
-    """The ground of a real process. Its `now` is that of all processes of the run, for they read one clock."""
+    """The environment in which a workload runs inside a real process: its clock, clients and tasks.
+
+    All processes of a run read the same clock, so their `now` values are comparable.
+    """
 
     def __init__(self, job: Job) -> None:
         self.streams = Streams(job.seed)
@@ -98,37 +106,37 @@ class ProcessGround:
 
     @property
     def now(self) -> float:
-        """Seconds since the run began."""
+        """The time since the run started, in seconds."""
         return self._clock.monotonic() - self._job.began
 
     async def client(self, name: str, *, members: str | None = None, **options: Any) -> Copycat:
-        """Begin a client of these servers, or of all."""
+        """Open a client of the servers in `members`, by default of all servers."""
         client = client_of(self._job.members if members is None else members, name=name, **options)
         self._clients.append(client)
         return await client.open()
 
     def run_on(self, name: str, work: Coroutine[Any, Any, R]) -> "asyncio.Task[R]":
-        """Begin a task."""
+        """Start a background task in this process."""
         return self._tasks.start(work, name=name)
 
     def is_dead(self, _name: str) -> bool:
-        """False: this process asks."""
+        """Return False, because all clients live in the calling process."""
         return False
 
     async def close(self) -> None:
-        """End tasks and clients."""
+        """Cancel the tasks, and close the clients."""
         self._tasks.expect_the_end()
         await self._tasks.close()
         await asyncio.gather(*(client.close() for client in self._clients), return_exceptions=True)
 
 
 def site_of(job: Job, ground: ProcessGround, recorder: Recorder) -> Site:
-    """The place where all processes of a run work."""
+    """Create the context for a chaos run's workloads, with the job's pace and era."""
     return Site(ground, recorder, pace=job.pace, stay=STAY_SECONDS, era=job.era)
 
 
 class Worker:
-    """Does the job."""
+    """Runs the workloads of one client process."""
 
     def __init__(self, job: Job, recorder: Recorder) -> None:
         self._job = job
@@ -136,7 +144,11 @@ class Worker:
         self._workload = Workload(site_of(job, self._ground, recorder), WORKS)
 
     async def run(self) -> None:
-        """Work until told to rest, and listen to the end. Raises what should not have happened."""
+        """Run the workloads until they are stopped, then wait until all events have been received.
+
+        Raises:
+            CopycatError: If a workload reported a problem.
+        """
         name = f"{self._job.slot}.{self._job.life}"
         try:
             await self._workload.begin(name, session_timeout=self._job.session)
@@ -156,7 +168,7 @@ class Worker:
         await asyncio.sleep(POLL_SECONDS)
 
     async def _look(self, server: str, name: str) -> None:
-        """Ask one server again and again how long the ledger is, by a client of its own."""
+        """Repeatedly read the ledger's length from one server, through a dedicated client."""
         work = self._workload.works["reads"]
         chooser = self._ground.streams[name]
         reach = partial(self._ground.client, name, members=server, session_timeout=LOOK_SESSION_SECONDS)
@@ -166,12 +178,12 @@ class Worker:
         await work.repeat(chooser, lambda _: look_at(work, name, ledger, ConsistencyLevel.SERIALIZABLE), share=share)
 
     def rest(self) -> None:
-        """Begin nothing more."""
+        """Stop sending new requests."""
         self._workload.stop()
 
 
 async def work(job: Job) -> None:
-    """Do a job, as stdin says."""
+    """Run a client job until it finishes or stdin is closed."""
     loop = asyncio.get_running_loop()
     orders = asyncio.StreamReader()
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(orders), sys.stdin)
@@ -186,14 +198,14 @@ async def work(job: Job) -> None:
 
 
 async def _obey(orders: asyncio.StreamReader, worker: Worker) -> None:
-    """Obey until there are no more orders."""
+    """Handle commands from the parent process until stdin is closed."""
     while order := await orders.readline():
         if order.decode().strip() == REST:
             worker.rest()
 
 
 def main() -> int:
-    """The whole process."""
+    """Run the client job that is given on the command line."""
     logging.basicConfig(level="INFO", format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         runner.run(work(Job(**json.loads(sys.argv[1]))))

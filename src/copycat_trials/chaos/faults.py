@@ -1,7 +1,7 @@
-"""The faults of a chaos run, and the ground on which they happen: real processes, and a proxy on each link.
+"""The faults of a chaos run, which are injected into real processes and into a proxy on each link.
 
-They are those of simulated clusters, and a few that only real connections and processes have. The same seed draws the
-same kinds at the same times, and hits the members that lead then.
+Most faults are shared with the simulator, and a few exist only for real connections and processes. The same seed draws
+the same faults at the same times, but their victims depend on which member is the leader.
 """
 
 import asyncio
@@ -19,17 +19,17 @@ from copycat_trials.chaos.servers import ChaosServers, TracingError, client_name
 from copycat_trials.faults import FAULTS, draw_link
 from copycat_trials.nemesis import Action, Arguments, Chance, End, Fault, Nemesis
 
-PAUSE_SECONDS = 2.0  # between the beginnings of two faults, on average
-LONG = 3.0  # enough for another leader, and for what it writes to be older than any answer may be
-LONGEST = 6.0  # of a fault, in seconds; longer than the sessions of clients
-BURY_SECONDS = 0.1  # between two looks for members that have ended
-END_SECONDS = 0.3  # for a member whose disk has just failed to end
+PAUSE_SECONDS = 2.0  # the mean interval between the starts of two faults
+LONG = 3.0  # long enough for a new leader's writes to exceed the staleness bound of reads
+LONGEST = 6.0  # longer than the clients' session timeout
+BURY_SECONDS = 0.1
+END_SECONDS = 0.3  # time for a member to exit after its disk has failed
 
 Lane = tuple[Link, Direction]
 
 
 class Clients(Protocol):
-    """The part of client processes that faults need."""
+    """The operations on client processes that faults need."""
 
     count: int
 
@@ -40,12 +40,16 @@ class Clients(Protocol):
 
 
 class Processes:
-    """Servers and clients, as the ground of faults, which `suffer` brings about. What takes time is done by a task, one
-    thing after another.
+    """The FaultTarget for real server and client processes.
+
+    Steps that take time run as background tasks, one at a time and in order.
 
     Args:
-        leader: who leads, as far as that is known. `done`: how many faults there were, as "KIND: WHAT". `undone`: those
-            that could not be done after all, with the reason.
+        leader: A function that returns the last known leader, or None.
+
+    Attributes:
+        fault_counts: How often each fault was injected, by "CATEGORY: VARIANT".
+        failed_injections: The faults that turned out to be impossible to inject, with the reason.
     """
 
     def __init__(
@@ -64,10 +68,10 @@ class Processes:
         self._turn = asyncio.Lock()
 
     async def suffer(self, seed: int, seconds: float, kinds: Iterable[str], without: Iterable[str] = ()) -> None:
-        """Bring about faults of these kinds for so long; what was done is in the recorder. Then call `heal`.
+        """Inject and record faults of the categories `kinds` for `seconds`. Call `heal` afterwards.
 
         Args:
-            without: what `impossible` found.
+            excluded: The faults to skip, as returned by `find_unsupported_faults`.
         """
         faults = {f"{kind}: {what}": fault for kind, each in KINDS.items() for what, fault in each.items()}
         nemesis = Nemesis(self, faults, lambda action, has_begun: self.in_turn(note(action, has_begun)))
@@ -92,7 +96,7 @@ class Processes:
         nemesis.stop()
 
     async def heal(self) -> None:
-        """Make links, disks, clocks and servers work."""
+        """Remove all link, disk and clock faults, and resume or restart all servers."""
         await self.in_turn(self._heal())
         self._recorder.fault("heal")
 
@@ -111,21 +115,21 @@ class Processes:
         await servers.bring_up(servers.members)
 
     def _bury(self) -> None:
-        """Note which members have ended by themselves."""
+        """Record the servers that have exited by themselves in the history."""
         for name in self._servers.bury():
             self._recorder.fault("ended", name)
 
     @property
     def now(self) -> float:
-        """Seconds since the faults began."""
+        """The time since fault injection started, in seconds."""
         return self._loop.time() - self._began
 
     def call_at(self, at: float, call: Callable[..., object], *arguments: Any) -> None:
-        """Call this when `now` is `at`."""
+        """Schedule `call` for the time `at`, in seconds since fault injection started."""
         self._loop.call_at(self._began + at, call, *arguments)
 
     def in_turn(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
-        """Do this after all that was begun before."""
+        """Start a task that runs `work` after all previously submitted work has finished."""
 
         async def do() -> None:
             async with self._turn:
@@ -134,31 +138,31 @@ class Processes:
         return self._tasks.start(do(), name="fault")
 
     def leader(self) -> str:
-        """The member that leads, or the first."""
+        """Return the name of the leader, or of the first member if no leader is known."""
         return self._leader() or self.there()[0]
 
     def there(self) -> list[str]:
-        """All members."""
+        """Return the names of all members."""
         return list(self._servers.members)
 
     def living_clients(self) -> list[str]:
-        """All clients: another takes the place of each that is killed."""
+        """Return the names of all clients. Killed clients are included, because they are replaced."""
         return [client_name(slot) for slot in range(self._clients.count)]
 
     def knows(self, name: str) -> bool:
-        """Whether there is a member or client of this name."""
+        """Return whether there is a member or client with this name."""
         return name in self.there() or name in self.living_clients()
 
     # -- processes ---------------------------------------------------------------------------------------------------
 
     def crash(self, *names: str, power: bool = False) -> None:
-        """`kill -9` them. There is no power to cut."""
+        """Send SIGKILL to the named servers and clients. `power` is ignored."""
         self._servers.take_down(name for name in names if name in self._servers.members)
         for slot in self._slots(names):
             self._clients.kill(slot)
 
     def revive(self, *names: str) -> None:
-        """Start those that are down."""
+        """Restart the named servers and clients if they are down."""
         self.in_turn(self._revive(names))
 
     async def _revive(self, names: Sequence[str]) -> None:
@@ -167,7 +171,7 @@ class Processes:
             await self._clients.restart(slot)
 
     def pause(self, name: str) -> End:
-        """SIGSTOP. Returns what undoes it."""
+        """Send SIGSTOP to the named process, and return a function that resumes it."""
         for slot in self._slots([name]):
             self._clients.pause(slot)
             return lambda: self._clients.resume(slot)
@@ -175,7 +179,7 @@ class Processes:
         return lambda: self._servers.resume(name)
 
     def pause_at_work(self, host: str) -> End:
-        """SIGSTOP, as soon as this member does something."""
+        """Send SIGSTOP to a server as soon as it is busy, and return a function that resumes it."""
 
         async def pause() -> None:
             await self._servers.wait_for_work(host)
@@ -191,14 +195,14 @@ class Processes:
     # -- links -------------------------------------------------------------------------------------------------------
 
     def lanes(self, some: Iterable[str], others: Iterable[str]) -> Iterator[Lane]:
-        """Yield what carries data from some to others: of their own connections, and of those of the others."""
+        """Yield each (link, direction) that carries data from `some` to `others`, whichever side connected."""
         some = list(some)
         others = list(others)
         yield from ((link, Direction.FORWARD) for link in self._servers.links_between(some, others))
         yield from ((link, Direction.BACKWARD) for link in self._servers.links_between(others, some))
 
     def partition(self, side: Sequence[str], other: Sequence[str], *, one_way: bool = False) -> End:
-        """Let nothing pass from one side to the other and, unless `one_way`, back. Returns what ends that."""
+        """Block traffic from `side` to `other`, and back unless `one_way`. Return a function that unblocks it."""
         held = [*self.lanes(side, other), *(() if one_way else self.lanes(other, side))]
         for link, direction in held:
             link.hold(direction)
@@ -210,14 +214,15 @@ class Processes:
         return end
 
     def isolate(self, name: str) -> End:
-        """Cut one off from all others. Returns what ends that."""
+        """Partition one host from all other hosts, and return a function that heals the partition."""
         return self.partition([name], [other for other in (*self.there(), *self.living_clients()) if other != name])
 
     def slow_link(self, source: str, target: str, latency: float, rate: float) -> End:
-        """Let all that passes between them take so many seconds longer.
+        """Slow down the traffic between two hosts, and return a function that restores it.
 
         Args:
-            rate: bytes a second; 0 is no limit. Returns what ends that.
+            latency: The added delay, in seconds.
+            rate: The bandwidth, in bytes per second. 0 means no limit.
         """
         links = [link for link, _ in self.lanes([source], [target])]
         for link in links:
@@ -234,15 +239,15 @@ class Processes:
     # -- disks and clocks --------------------------------------------------------------------------------------------
 
     def slow_disk(self, name: str, seconds: float) -> End:
-        """Let each sync take that long. Returns what ends that."""
+        """Delay each of a server's syncs by `seconds`, and return a function that removes the delay."""
         return self._trace(name, "slow sync", f"fdatasync:delay_enter={int(seconds * 1e6)}")
 
     def fail_disk(self, name: str) -> End:
-        """Let the next sync fail. Returns what ends that."""
+        """Make a server's next sync fail, and return a function that repairs the disk and restarts the server."""
         return self._trace(name, "sync error", "fdatasync:error=EIO:when=1")
 
     def fill_disk(self, name: str, free: float) -> End:
-        """Let no file have more bytes. Returns what ends that."""
+        """Limit a server's files to `free` bytes each, and return a function that removes the limit."""
         self._servers.limit_files(name, int(free))
         self._servers.expect_end(name)
         return lambda: self.in_turn(self._mend_disk(name))
@@ -267,11 +272,11 @@ class Processes:
         await self._servers.bring_up([name])
 
     def skew(self, name: str, *, jump: float) -> None:
-        """Let a member's wall clock be off by so many seconds."""
+        """Offset a server's wall clock by `jump` seconds."""
         self._servers.shift_clock(name, round(jump))
 
 
-# -- the list ----------------------------------------------------------------------------------------------------------
+# -- the table of faults -----------------------------------------------------------------------------------------------
 
 
 def _draw_leader(chance: Chance[Processes]) -> Arguments:
@@ -279,13 +284,16 @@ def _draw_leader(chance: Chance[Processes]) -> Arguments:
 
 
 def _draw_leader_and_members(chance: Chance[Processes]) -> Arguments:
-    """The leader keeps its clients: what it acknowledges now by itself will be gone."""
+    """Draw a partition that separates the leader from the other members, but not from the clients.
+
+    Any write that the leader acknowledged without a quorum would then be lost.
+    """
     leader = chance.ground.leader()
     return {"side": (leader,), "other": tuple(name for name in chance.ground.there() if name != leader)}
 
 
 def _spoiling(spoil: Callable[[Link, Direction], object]) -> Fault:
-    """The fault that does this once to what one host sends to another."""
+    """Create a fault that applies `damage_link` once to the traffic from one random host to another."""
 
     def begin(ground: Processes, source: str, target: str) -> None:
         for lane in ground.lanes([source], [target]):
@@ -331,14 +339,14 @@ KINDS: Final[Mapping[str, Mapping[str, Fault]]] = {
         "pause": FAULTS["pause-client"],
     },
 }
-"""Every kind of fault, and what it is."""
+"""The faults of a chaos run, by category and variant."""
 
 
 def impossible(kinds: Sequence[str], why_no_clock: str | None = None) -> dict[str, str]:
-    """Return which of these kinds of faults, or what of them, cannot be done on this machine, and why.
+    """Return the fault categories and variants among `kinds` that this machine cannot inject, with the reasons.
 
     Args:
-        why_no_clock: why wall clocks cannot be shifted, if they cannot.
+        why_no_clock: The reason why wall clocks cannot be shifted, or None if they can.
     """
     found = {}
     if "clock" in kinds and why_no_clock is not None:
@@ -355,10 +363,12 @@ def impossible(kinds: Sequence[str], why_no_clock: str | None = None) -> dict[st
 
 
 def in_turn(chooser: Random, kinds: Iterable[str], without: Iterable[str] = ()) -> Iterator[str]:
-    """Yield "KIND: WHAT", again and again: each of these kinds before any comes again, and so everything of a kind.
+    """Yield fault names of the form "CATEGORY: VARIANT" forever, in shuffled rounds.
+
+    Every category occurs once before any category repeats, and likewise for the variants of a category.
 
     Args:
-        without: what `impossible` found.
+        excluded: The faults to skip, as returned by `find_unsupported_faults`.
     """
     possible = [kind for kind in kinds if kind not in without]
     left: dict[str, list[str]] = {kind: [] for kind in possible}

@@ -1,4 +1,4 @@
-"""The verdict on a chaos run: whether the history, or the members, break a promise."""
+"""The checks of a chaos run, which look for violated guarantees in its history and in the members' data."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -19,28 +19,31 @@ from copycat_trials.workload.reads import Knowledge, ReadsWork
 from copycat_trials.workload.work import Check, is_of_clients
 
 READS = frozenset({"get", "read", "look", "receive", "listen", "close"})
-"""Operations that write nothing. (`listen` and `close` do, but are few.)"""
+"""The operations that do not count as writes. `listen` and `close` do write, but are rare."""
 
 
 def judge(history: History) -> list[Check]:
-    """Every check that a history allows."""
+    """Run the checkers of all chaos workloads on `history`."""
     return workload.judge(history, WORKS)
 
 
 def oldest_answer(history: History) -> float:
-    """The greatest age in seconds of a SERIALIZABLE answer: for how long more had been known when it was asked for."""
+    """Return the greatest staleness of any SERIALIZABLE read, in seconds.
+
+    A read's staleness is how long a newer value had been known when the read was invoked.
+    """
     knowledge = Knowledge(history.only(ReadsWork.path))
     ages = (knowledge.age(each) for each in knowledge.answers if each.level is ConsistencyLevel.SERIALIZABLE)
     return max(ages, default=0.0)
 
 
 def is_write(event: Event) -> bool:
-    """Whether something was written here, and acknowledged."""
+    """Return whether `event` is the acknowledgement of a client's write."""
     return event.type == OK and event.f not in READS and is_of_clients(event)
 
 
 def longest_stop(history: History, until: int) -> float:
-    """The longest time in seconds, from the first on and up to `until`, in ns, in which no write was acknowledged."""
+    """Return the longest gap between two acknowledged writes, in seconds, up to the time `until` in nanoseconds."""
     times = [each.time for each in history.events if is_write(each) and each.time <= until]
     return max(_differences(times), default=0) / 1e9
 
@@ -53,17 +56,16 @@ def _differences(times: Iterable[int]) -> Iterator[int]:
         last = time
 
 
-State = tuple[int, ReplicaDump]  # the chain, which stands for every block up to here; and the state they lead to
+State = tuple[int, ReplicaDump]  # the log's chained checksum up to an index, and the state at that index
 
 
 def compare_members(directories: Mapping[str, Path], index: int, machines: Sequence[type[StateMachine]] = ()) -> Check:
-    """4, 6, 27, 30: all logs are the same up to `index`, which all said to have applied, and lead to the same state.
-
-    Args: directories: The data directory of each member.
+    """Check that all members have the same log and state up to `index` (invariants 4, 6, 27 and 30).
 
     Args:
-        index: The log index at which to compare.
-        machines: The state machines that the members load in addition to the ledger and the shipped ones.
+        directories: The data directory of each member.
+        index: A log index that all members reported as applied.
+        machines: The state machines that the members load in addition to the ledger and the built-in types.
     """
     states: dict[str, State] = {}
     breaches = []
@@ -84,8 +86,11 @@ def compare_members(directories: Mapping[str, Path], index: int, machines: Seque
 
 
 def _state_at(directory: Path, index: int, machines: Sequence[type[StateMachine]]) -> State:
-    """Return the state that a member which starts with this data has at `index`. Raises CopycatError, also when it is
-    not there."""
+    """Replay a data directory up to `index`, and return the log's chained checksum and the resulting state.
+
+    Raises:
+        CopycatError: If the data cannot be read, or the log ends before `index`.
+    """
     disk = ReadOnlyDisk()
     found = inspect_directory(disk, str(directory))
     if found.last_index < index:

@@ -1,4 +1,4 @@
-"""The client processes of a chaos run: start, pause and kill them, and collect their histories."""
+"""Starts, pauses and kills the client processes of a chaos run, and collects their histories."""
 
 import asyncio
 import signal
@@ -18,10 +18,10 @@ OK_LINE = b'"type": "ok"'
 
 @dataclass(slots=True)
 class Life:
-    """One client process.
+    """One client process of a chaos run.
 
     Attributes:
-        killed_at: ns of the monotonic clock; None: it was not killed.
+        killed_at: When the process was killed, in nanoseconds on the monotonic clock, or None if it was not.
     """
 
     job: Job
@@ -34,11 +34,13 @@ class Life:
 
 
 class ClientProcesses:
-    """`count` client processes at a time, each in a slot of its own; what they write is in `directory`.
+    """Manages `count` concurrent client processes, which write their histories and logs to `directory`.
+
+    Each process occupies a numbered slot, which its replacement inherits if it is killed.
 
     Args:
-        job: what all have in common; `members`, `slot`, `life` and `file` are filled in.
-        now: ns of the monotonic clock.
+        job: The template for each process's job. `members`, `slot`, `start_number` and `file` are filled in.
+        now: A function that returns the monotonic time in nanoseconds.
     """
 
     def __init__(self, directory: Path, servers: ChaosServers, count: int, job: Job, now: Callable[[], int]) -> None:
@@ -50,10 +52,10 @@ class ClientProcesses:
         self.lives: list[Life] = []
         self._current: dict[int, Life] = {}
 
-    # -- what is done to them ----------------------------------------------------------------------------------------
+    # -- control -----------------------------------------------------------------------------------------------------
 
     async def start(self, slot: int) -> None:
-        """Start a client in a slot that has none."""
+        """Start a client process in an empty slot."""
         life = len(self.lives)
         view = self._servers.view_of(client_name(slot))
         file = self._directory / f"{life}.jsonl"
@@ -71,12 +73,12 @@ class ClientProcesses:
         self.lives.append(self._current[slot])
 
     async def restart(self, slot: int) -> None:
-        """Start another in the place of one that was killed."""
+        """Start a replacement if the client in `slot` was killed."""
         if self._current[slot].killed_at is not None:
             await self.start(slot)
 
     def kill(self, slot: int) -> None:
-        """`kill -9`."""
+        """Send SIGKILL to the client in `slot`, and record the time."""
         life = self._current[slot]
         if life.killed_at is None and life.process.returncode is None:
             life.process.kill()
@@ -94,27 +96,27 @@ class ClientProcesses:
             process.send_signal(number)
 
     async def heal(self) -> None:
-        """Let every slot have a client that runs."""
+        """Resume the paused clients, and replace the killed clients."""
         for slot in range(self.count):
             self.resume(slot)
             await self.restart(slot)
 
     async def close(self) -> None:
-        """End all."""
+        """Kill all client processes, and wait for them to exit."""
         for life in self.lives:
             if life.process.returncode is None:
                 life.process.kill()
             await life.process.wait()
 
-    # -- what is known of them ---------------------------------------------------------------------------------------
+    # -- status and results ------------------------------------------------------------------------------------------
 
     def acknowledged(self) -> list[int]:
-        """Count the operations that each current client has had acknowledged."""
+        """Return the number of acknowledged operations of each current client process, by slot."""
         files = [Path(life.job.file) for life in self._all()]
         return [file.read_bytes().count(OK_LINE) if file.exists() else 0 for file in files]
 
     def failures(self) -> list[str]:
-        """Those that ended by themselves, and should not have."""
+        """Return a message for each client process that exited with an error without being killed."""
         return [
             f"{life.name} ended with exit status {life.process.returncode}: {self._last_words(life)}"
             for life in self.lives
@@ -122,7 +124,7 @@ class ClientProcesses:
         ]
 
     async def rest(self) -> None:
-        """Tell all to call nothing more, and wait until all calls have ended."""
+        """Make all clients stop sending requests, and wait until their pending requests have completed."""
         await asyncio.gather(*(self._rest(life) for life in self._all()))
 
     async def _rest(self, life: Life) -> None:
@@ -133,7 +135,7 @@ class ClientProcesses:
             pass
 
     async def wait(self) -> None:
-        """Wait until all have heard everything, and ended."""
+        """Wait until all clients have received their remaining events and exited."""
         await asyncio.gather(*(life.process.wait() for life in self._all()))
 
     def _all(self) -> list[Life]:
@@ -144,7 +146,7 @@ class ClientProcesses:
         return lines[-1] if lines else "nothing was logged"
 
     def histories(self) -> list[History]:
-        """Read what each process wrote. Those that were killed need not hear anything after that."""
+        """Read the history of each client process. The listeners of a killed process count as closed."""
         found = []
         for life in self.lives:
             if Path(life.job.file).exists():
@@ -154,15 +156,15 @@ class ClientProcesses:
 
 
 def cut_short(history: History, at: int) -> History:
-    """The history of a process that was killed `at` (ns): its listeners are closed then."""
+    """Return a killed process's history with its listeners closed at the time of the kill, `at`, in nanoseconds."""
     at = max([at, *(event.time for event in history.events[-1:])])
-    latest: dict[int | str, Event] = {}  # by process that listens or listened
+    latest: dict[int | str, Event] = {}  # the latest event of each process that has listened
     for event in history.events:
         if event.f == "listen" or event.process in latest:
             latest[event.process] = event
     ends = []
     for process, event in latest.items():
-        if event.type == INVOKE:  # killed in the middle; it never ends
+        if event.type == INVOKE:  # killed during an operation, which never completes
             if event.f != "close":
                 ends.append(replace(event, time=at, type=INFO, value=None, error="killed"))
         elif event.type in (OK, FAIL):

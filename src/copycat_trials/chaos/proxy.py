@@ -1,8 +1,8 @@
-"""A TCP proxy for one direction of a link, which can be slow, lose what it carries, and be cut.
+"""A TCP proxy for the connections from one host to another, which can delay, block, corrupt and break them.
 
-TCP never loses a byte in the middle: it sends lost packets again, later, or the connection breaks. So a black hole
-*holds* what is sent into it, and delivers it when it ends, unless the other side has given up by then. A link can be
-bad in one direction only: FORWARD is from the side that dialled.
+TCP never loses bytes in the middle of a stream: it retransmits them later, or the connection breaks. A simulated black
+hole therefore holds the data, and delivers it when the fault ends, unless the connection was closed by then. A fault
+can affect a single direction. FORWARD is the direction from the side that opened the connection.
 """
 
 import asyncio
@@ -14,12 +14,12 @@ from copycat.util.address import Address
 from copycat.util.tasks import TaskOwner
 
 CHUNK_BYTES = 64 * 1024
-NARROW_CHUNK_BYTES = 1024  # so that a narrow link trickles rather than gushes
+NARROW_CHUNK_BYTES = 1024  # so that a throttled link delivers data steadily instead of in bursts
 BACKLOG = 128
 
 
 class Direction(enum.Enum):
-    """A direction of bytes on a link."""
+    """The direction of traffic on a link. FORWARD leads away from the side that opened the connection."""
 
     FORWARD = "forward"
     BACKWARD = "backward"
@@ -30,12 +30,12 @@ BOTH = tuple(Direction)
 
 @dataclass(slots=True)
 class Lane:
-    """One direction of a link.
+    """The injected faults in one direction of a link.
 
     Attributes:
-        holds: how many faults hold it now; it is open when none does.
-        cuts: how many of the next chunks are cut in the middle, which ends their connection, or get a wrong bit.
-        flips: how many of the next chunks are cut in the middle, which ends their connection, or get a wrong bit.
+        hold_count: The number of active faults that block this direction. It is open if that is 0.
+        pending_cuts: The number of upcoming chunks to cut in half, which also closes their connections.
+        pending_bit_flips: The number of upcoming chunks in which to flip a bit.
     """
 
     open: asyncio.Event
@@ -45,14 +45,14 @@ class Lane:
 
 
 class Link:
-    """From `port` of this host to `target`. `start` before use, `close` after.
+    """A fault-injecting TCP proxy from a local `port` to `target`. Call `start` before use, and `close` after.
 
     Args:
-        random: where a cut and a flipped bit fall.
+        random: The generator that chooses which bit to flip.
 
     Attributes:
-        delay: seconds that everything takes longer, each way.
-        bytes_per_second: how much passes each way, or None.
+        delay: The added latency in each direction, in seconds.
+        bytes_per_second: The bandwidth in each direction, or None for no limit.
     """
 
     def __init__(
@@ -80,35 +80,35 @@ class Link:
         return len(self._wires)
 
     async def start(self) -> None:
-        """Take connections. Idempotent."""
+        """Start accepting connections. It is safe to call this twice."""
         if self._server is None:
             self._server = await asyncio.start_server(
                 self._take, self.address.host, self.address.port, backlog=BACKLOG, limit=CHUNK_BYTES
             )
 
     def refuse(self) -> None:
-        """Be what a host is whose server has died: dialling is refused, and every connection is reset."""
+        """Refuse new connections and reset existing connections, like a host whose server has died."""
         if self._server is not None:
             self._server.close()
             self._server = None
         self.drop()
 
     async def close(self) -> None:
-        """Break everything."""
+        """Stop listening, and reset all connections."""
         self.refuse()
         await self._tasks.close()
 
-    # -- what a network does -----------------------------------------------------------------------------------------
+    # -- faults ------------------------------------------------------------------------------------------------------
 
     def hold(self, *directions: Direction) -> None:
-        """Let nothing pass in these directions, none given: in both. Connections stand, and new ones hang."""
+        """Block traffic in the given directions, by default both. Connections stay open, and new connections hang."""
         for direction in directions or BOTH:
             lane = self._lanes[direction]
             lane.holds += 1
             lane.open.clear()
 
     def release(self, *directions: Direction) -> None:
-        """Take back one `hold`; what was held goes on when all are."""
+        """Undo one `hold`. The held data is delivered once no hold remains."""
         for direction in directions or BOTH:
             lane = self._lanes[direction]
             lane.holds = max(0, lane.holds - 1)
@@ -121,20 +121,20 @@ class Link:
             wire.abort()
 
     def forget(self) -> None:
-        """Reset every connection at the far end alone: who dialled is not told, and sends into the void."""
+        """Reset every connection at the server's end only. The client is not notified, and its data is discarded."""
         for wire in list(self._wires):
             wire.forget()
 
     def cut(self, direction: Direction = Direction.FORWARD) -> None:
-        """Let half of what comes next pass, and end its connection there."""
+        """Forward only half of the next chunk of data, and then close its connection."""
         self._lanes[direction].cuts += 1
 
     def corrupt(self, direction: Direction = Direction.FORWARD) -> None:
-        """Flip a bit in what comes next."""
+        """Flip one bit in the next chunk of data."""
         self._lanes[direction].flips += 1
 
     def heal(self) -> None:
-        """Be a good link from now on. Connections stand."""
+        """Remove all faults. Connections stay open, except that half-open connections are reset."""
         self.delay = 0.0
         self.bytes_per_second = None
         for lane in self._lanes.values():
@@ -159,7 +159,7 @@ class Link:
             wire.close()
 
     async def pass_on(self, data: bytes, direction: Direction, writer: asyncio.StreamWriter) -> bool:
-        """Send what came, as this link does such things. Returns False if that broke the connection."""
+        """Forward `data`, applying the link's faults. Return False if the connection must be closed."""
         lane = self._lanes[direction]
         if self.delay:
             await asyncio.sleep(self.delay)
@@ -183,12 +183,12 @@ class Link:
 
     @property
     def chunk_bytes(self) -> int:
-        """The number of bytes that are passed on at once."""
+        """The maximum number of bytes to forward at a time."""
         return CHUNK_BYTES if self.bytes_per_second is None else NARROW_CHUNK_BYTES
 
 
 class _Wire:
-    """One connection through a link: two halves, and what goes from one to the other."""
+    """One proxied connection, which consists of a socket to the client and a socket to the server."""
 
     def __init__(self, link: Link, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.is_forgotten = False
@@ -198,7 +198,7 @@ class _Wire:
         self._over = asyncio.Event()
 
     async def run(self) -> None:
-        """Pass bytes on until either end closes, or the link breaks it."""
+        """Forward data in both directions until either end closes or a fault breaks the connection."""
         target = self._link.target
         try:
             far = self._far = await asyncio.open_connection(target.host, target.port, limit=CHUNK_BYTES)
@@ -218,21 +218,21 @@ class _Wire:
         try:
             while data := await reader.read(self._link.chunk_bytes):
                 is_whole = self.is_forgotten or await self._link.pass_on(data, direction, writer)
-                if not is_whole and not self.is_forgotten:  # it may have been meanwhile
+                if not is_whole and not self.is_forgotten:  # it may have become half open during the await
                     break
         except OSError:
-            pass  # an end is gone
+            pass  # one end has closed
         if not self.is_forgotten or direction is Direction.FORWARD:
             self._over.set()
 
     def forget(self) -> None:
-        """The far end is gone, and the near end does not know."""
+        """Reset the connection to the server without notifying the client."""
         if self._far is not None:
             self.is_forgotten = True
             self._far[1].transport.abort()
 
     def close(self) -> None:
-        """Close both ends, after what was passed on to them."""
+        """Close both ends after flushing their buffered data."""
         self._near[1].close()
         if self._far is not None:
             self._far[1].close()

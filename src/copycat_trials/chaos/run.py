@@ -1,8 +1,8 @@
-"""A chaos run from its beginning to its verdict.
+"""Runs a chaos test from start to verdict.
 
-First come the faults. Then everything is repaired, and within a time limit the cluster must work fully: all members
-follow one leader, every client is served, every call has ended, and every event has arrived. Then all servers are
-killed once more, and their data is read and compared.
+Faults are injected first. Then the cluster is healed, and must recover within a time limit: all members follow one
+leader, every client is served, every call completes, and every event arrives. Finally all servers are killed once more,
+and their data is read back and compared.
 """
 
 import asyncio
@@ -28,22 +28,23 @@ from copycat_trials.chaos.timeline import render
 from copycat_trials.workload.work import Check
 from copycat_trials.workload.workload import Workload
 
-RECOVERY_SECONDS = 60.0  # in which the healed cluster has to be as good as new, for each thing that is waited for
-ENOUGH = 20  # operations that a client has to be answered after the faults
+RECOVERY_SECONDS = 60.0  # the time limit for each step of the recovery
+ENOUGH = 20  # operations that each client must complete after the faults
 LOOK_SECONDS = 0.25
-ENOUGH_OK = 0.5  # of all operations; with fewer a run says little
-JUDGE = NUMBERS_STEP - 1  # the first process number of who reads everything in the end
+ENOUGH_OK = 0.5  # a run with fewer acknowledged operations proves little
+JUDGE = NUMBERS_STEP - 1  # the first history process number of the client that reads the final state
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
-    """The settings of a run.
+    """The settings of a chaos run.
 
     Attributes:
-        kinds: keys of `faults.KINDS`.
-        era: as of a client's Job.
-        pace: as of a client's Job.
-        session: as of a client's Job.
+        seconds: How long faults are injected.
+        kinds: The fault categories to inject, as keys of `faults.FAULTS_BY_CATEGORY`.
+        era: How long clients use the same keys and resources, in seconds.
+        pace: The mean interval between two calls of each workload, in seconds.
+        session: The clients' session timeout, in seconds.
     """
 
     seconds: float
@@ -58,14 +59,14 @@ class Settings:
 
 @dataclass(slots=True, kw_only=True)
 class Verdict:
-    """The verdict on a run.
+    """The result of a chaos run.
 
     Attributes:
-        oldest_answer_seconds: the greatest age of a SERIALIZABLE answer.
-        problems: what must not be, besides breaches of `checks`.
-        impossible: faults that this machine cannot bring about, and why.
-        faults: how many of each there were.
-        ended_by_their_disk: members, as they must when it fails.
+        problems: The failures other than violations in `checks`.
+        impossible: The faults that this machine cannot inject, with the reasons.
+        faults: How often each fault was injected.
+        oldest_answer_seconds: The greatest staleness of a SERIALIZABLE read.
+        ended_by_their_disk: How many servers exited, correctly, because of a disk fault.
     """
 
     settings: dict[str, Any]
@@ -85,16 +86,17 @@ class Verdict:
         return not self.problems and all(check.is_kept for check in self.checks)
 
     def as_dict(self) -> dict[str, Any]:
-        """The same as plain values."""
+        """Return the verdict as JSON-compatible values."""
         facts = {name: getattr(self, name) for name in self.__dataclass_fields__}
         return {"ok": self.is_good, **facts, "checks": [check.as_dict() for check in self.checks]}
 
 
 async def run(directory: Path, settings: Settings) -> Verdict:
-    """Run a chaos test. No process is left when this returns or raises.
+    """Run a chaos test. No child process is left running when this returns or raises.
 
-    The directory, which exists and is empty, gets `history.jsonl`, `verdict.json` and `timeline.html`, and what servers
-    and clients wrote.
+    Args:
+        directory: An existing, empty directory. It receives `history.jsonl`, `verdict.json`, `timeline.html`, and the
+            files of the servers and clients.
     """
     chaos = _Run(directory, settings)
     try:
@@ -154,7 +156,7 @@ class _Run:
     # -- the run -----------------------------------------------------------------------------------------------------
 
     async def play(self) -> None:
-        """Run until the members can be compared, or cannot go on; `verdict.problems` says why."""
+        """Run the test until the members are ready to be compared. Record any failure in `verdict.problems`."""
         settings = self._settings
         self.verdict.impossible = impossible(settings.kinds, self._why_no_clock)
         try:
@@ -175,7 +177,7 @@ class _Run:
             self.verdict.problems += [*self._servers.ended, *self._clients.failures()]
 
     async def _recover(self) -> None:
-        """34: nothing hinders it any more, so the cluster makes progress."""
+        """Heal all faults, and check that the cluster makes progress again (invariant 34)."""
         await self._processes.heal()
         await self._clients.heal()
         self._healed_at = self._now()
@@ -184,7 +186,7 @@ class _Run:
         await self._within("every client to be answered again", self._served(before))
 
     async def _settle(self) -> None:
-        """Let all calls end and everything be heard; kill all servers once more, and read everything back."""
+        """Wait for pending calls and events, then kill and restart all servers, and read the final state."""
         await self._within("the calls under way to end", self._clients.rest())
         workload = Workload(site_of(self._job, ProcessGround(self._job), self._recorder), WORKS)
         async with client_of(self._servers.addresses, session_timeout=30.0) as client:
@@ -194,7 +196,8 @@ class _Run:
             self._recorder.fault("kill all, once more")
             await self._servers.bring_up(self._servers.members)
             await self._servers.wait_for_leader()
-            await workload.conclude(client)  # 25, 26: in the history, so that it is judged with all the others
+            # Invariants 25 and 26: the final reads are recorded in the history, and checked with the other operations.
+            await workload.conclude(client)
         await self._within("the members to be level", self._level())
 
     async def _within(self, what: str, work: Awaitable[Any]) -> None:
@@ -212,7 +215,7 @@ class _Run:
             await asyncio.sleep(LOOK_SECONDS)
 
     async def _watch(self) -> None:
-        """Note who leads, again and again."""
+        """Poll the servers forever, and record each change of leader."""
         while True:
             cluster = summary(await self._servers.answers())
             if cluster["leader"] != self._leader:
@@ -223,7 +226,7 @@ class _Run:
             await asyncio.sleep(LOOK_SECONDS)
 
     async def _level(self) -> None:
-        """Wait until all have applied the same, and nothing else is in any log."""
+        """Wait until all members have the same last index, and have applied their whole log."""
         names = list(self._servers.members)
         while True:
             statuses = await self._servers.statuses()
@@ -234,7 +237,7 @@ class _Run:
             await asyncio.sleep(LOOK_SECONDS)
 
     async def close(self) -> None:
-        """End every process."""
+        """Kill all server and client processes."""
         await self._clients.close()
         await self._servers.close()
         self._recorder.close()
@@ -242,7 +245,7 @@ class _Run:
     # -- the verdict -------------------------------------------------------------------------------------------------
 
     def conclude(self) -> Verdict:
-        """Judge, and write everything down."""
+        """Run the checks, write the history, verdict and timeline files, and return the verdict."""
         verdict = self.verdict
         settings = self._settings
         history = join(*self._clients.histories(), read(self._directory / "clients" / "nemesis.jsonl"))
@@ -270,7 +273,7 @@ class _Run:
 
 
 def too_little(verdict: Verdict, settings: Settings) -> list[str]:
-    """Explain why a run says little, if it does: hardly anything was acknowledged, or a kind of fault never came."""
+    """Return the reasons why a run proves little: too few acknowledged operations, or a fault category never ran."""
     counts = verdict.operations
     every = sum(counts.values())
     ok = counts.get("ok", 0)
@@ -286,8 +289,7 @@ def too_little(verdict: Verdict, settings: Settings) -> list[str]:
 
 
 def _clock_library(directory: Path, settings: Settings) -> tuple[Path | None, str | None]:
-    """Build the library that makes wall clocks jump, if that is asked for; else, or if it cannot be had, return why
-    not."""
+    """Build the clock-shifting library if it is needed, and return (path, None), or else (None, reason)."""
     if "clock" not in settings.kinds:
         return None, "it was not asked for"
     try:

@@ -1,7 +1,7 @@
-"""The servers of a chaos run: real processes behind proxies, and the faults that hit them from outside.
+"""The real server processes of a chaos run, their proxies, and the faults that are injected from outside.
 
-The members list of each server has its own real address, and for each other member that of a proxy. So every link
-between two members has its own proxy, in each direction, and so has every client for each server.
+Each server's member list contains its own real address, and a proxy address for every other member. There is thus a
+separate proxy for each ordered pair of members, and for each pair of client and server.
 """
 
 import asyncio
@@ -28,15 +28,17 @@ from copycat.util.address import Address
 from copycat_trials.chaos.proxy import Link
 
 RESOURCES = "copycat_trials.workload.ledger:LedgerMachine"
-GLANCE_SECONDS, GLANCES_MAX = 0.001, 300  # at a process, until it is seen at work
+GLANCE_SECONDS, GLANCES_MAX = 0.001, 300
 
 
 class ChaosServers(LocalCluster):
-    """A LocalCluster behind proxies. `open` before use; `close` ends every process and proxy.
+    """A LocalCluster whose connections go through fault-injecting proxies.
+
+    Call `open` before use. `close` stops all processes and proxies.
 
     Args:
-        clients: how many have proxies of their own, named "client-0" and so on.
-        clock_library: what makes wall clocks jump, from `build_library`; None: nothing does.
+        clients: The number of clients that get their own proxies. They are named "client-0" and so on.
+        clock_library: The library from `build_clock_library`, or None if wall clocks are never shifted.
     """
 
     def __init__(
@@ -52,12 +54,12 @@ class ChaosServers(LocalCluster):
         super().__init__(directory, size)
         self._clock_library = clock_library
         self._options = options
-        self._limited: set[int] = set()  # processes
+        self._limited: set[int] = set()
         self._tracers: dict[str, subprocess.Popen[str]] = {}
-        self.failing: Counter[str] = Counter()  # by member: the faults in force of its disk
-        self._failed: set[int] = set()  # processes whose disk has had any
-        self.ended: list[str] = []  # what ended by itself and should not have
-        self.stopped_by_disk = 0  # members that ended as they must when a disk fails
+        self.failing: Counter[str] = Counter()  # active disk faults, by member
+        self._failed: set[int] = set()
+        self.ended: list[str] = []
+        self.stopped_by_disk = 0  # servers that exited, correctly, because of a disk fault
         pairs = [
             *permutations(self.members, 2),
             *((client_name(n), name) for n in range(clients) for name in self.members),
@@ -69,14 +71,14 @@ class ChaosServers(LocalCluster):
             for (source, target), port in zip(pairs, free_ports(len(pairs)), strict=True)
         }
 
-    # -- life --------------------------------------------------------------------------------------------------------
+    # -- lifecycle ---------------------------------------------------------------------------------------------------
 
     async def open(self) -> None:
         """Start the proxies and all servers."""
         await self.bring_up(self.members)
 
     async def close(self) -> None:
-        """End all."""
+        """Stop all tracers, servers and proxies."""
         for name in list(self._tracers):
             self.untrace(name)
         self.kill()
@@ -84,7 +86,7 @@ class ChaosServers(LocalCluster):
             await link.close()
 
     def view_of(self, source: str) -> str:
-        """The member list as `source`, a member or a client, is to dial it."""
+        """Return the member list for the member or client `source`, with the addresses of its own proxies."""
         return ",".join(
             str(member if name == source else Member(name, LOOPBACK, self.links[source, name].address.port))
             for name, member in self.members.items()
@@ -104,14 +106,14 @@ class ChaosServers(LocalCluster):
             environment |= clock_environment(self._clock_library, file)
         return environment
 
-    # -- what is done to processes -----------------------------------------------------------------------------------
+    # -- process faults ----------------------------------------------------------------------------------------------
 
     def is_up(self, name: str) -> bool:
-        """Whether it was started, and not killed since. It may have ended by itself."""
+        """Return whether the named server was started and not killed since. It may have exited by itself."""
         return name in self._processes
 
     async def bring_up(self, names: Iterable[str]) -> None:
-        """Start those that are not up."""
+        """Start the named servers and the proxies that lead to them, unless they are already up."""
         for name in names:
             if not self.is_up(name):
                 for link in self.links_to(name):
@@ -119,7 +121,7 @@ class ChaosServers(LocalCluster):
                 self.start([name])
 
     def take_down(self, names: Iterable[str]) -> None:
-        """`kill -9` those that are up."""
+        """Send SIGKILL to the named servers if they are up, and make their proxies refuse connections."""
         alive = [name for name in names if self.is_up(name)]
         for name in alive:
             self.untrace(name)
@@ -129,14 +131,14 @@ class ChaosServers(LocalCluster):
                 link.refuse()
 
     def pause(self, name: str) -> None:
-        """SIGSTOP, if it is up."""
+        """Send SIGSTOP to the named server if it is up."""
         self._signal(name, signal.SIGSTOP)
 
     async def wait_for_work(self, name: str) -> None:
-        """Wait until this member does something, if that can be seen (Linux) and does not take long.
+        """Wait briefly until the named server's process is not sleeping. This can be detected only on Linux.
 
-        Who is stopped while it waits for something to happen looks at the clock first when it goes on. Who is stopped
-        in the midst of its work first finds what has come since.
+        A server that is paused while it is idle checks the clock first when it resumes. A server that is paused while
+        it is busy first handles the messages that have arrived since.
         """
         for _ in range(GLANCES_MAX):
             if self._is_at_work(name):
@@ -144,7 +146,7 @@ class ChaosServers(LocalCluster):
             await asyncio.sleep(GLANCE_SECONDS)
 
     def _is_at_work(self, name: str) -> bool:
-        """Whether it does not sleep; also where that is not known."""
+        """Return whether the server's process is not sleeping, or True if its state is unknown."""
         try:
             state = Path(f"/proc/{self.process_id(name)}/stat").read_text()
         except (KeyError, OSError):
@@ -152,7 +154,7 @@ class ChaosServers(LocalCluster):
         return state.rpartition(")")[2].split()[0] != "S"
 
     def resume(self, name: str) -> None:
-        """SIGCONT, if it is up."""
+        """Send SIGCONT to the named server if it is up."""
         self._signal(name, signal.SIGCONT)
 
     def _signal(self, name: str, number: signal.Signals) -> None:
@@ -160,20 +162,24 @@ class ChaosServers(LocalCluster):
             self._processes[name].send_signal(number)
 
     def expect_end(self, name: str, *, is_over: bool = False) -> None:
-        """From now on this member may end itself as a failing disk makes it; `is_over`: one reason less for that.
+        """Record that a disk fault has started, or ended if `is_over`, so that the server may exit because of it.
 
-        It may do so later, too: it may have been stopped in the midst of it, or the machine be busy.
+        The exit is also accepted after the fault has ended, because the server may have been paused or the machine may
+        be busy.
         """
         self.failing[name] += -1 if is_over else 1
         if name in self._processes:
             self._failed.add(self.process_id(name))
 
     def bury(self) -> list[str]:
-        """Take down those that have ended by themselves, and return them; who should not have is in `ended`."""
+        """Clean up the servers that have exited by themselves, and return their names.
+
+        Exits that no disk fault explains are added to `unexpected_exits`.
+        """
         dead = {name: process for name, process in self._processes.items() if process.poll() is not None}
         names = list(dead)
         for name, process in dead.items():
-            # A disk that fails before the member serves is reported like any error that keeps it from starting.
+            # A disk failure during startup produces the same exit status as any other startup error.
             is_starting = process.returncode in (1, HALTED_STATUS) and self.failing[name] > 0
             if is_starting or (process.returncode == EXIT_STATUS and process.pid in self._failed):
                 self.stopped_by_disk += 1
@@ -184,26 +190,26 @@ class ChaosServers(LocalCluster):
         self.take_down(names)
         return names
 
-    # -- what is done to links ---------------------------------------------------------------------------------------
+    # -- links -------------------------------------------------------------------------------------------------------
 
     def links_to(self, name: str) -> list[Link]:
-        """The links that lead to a member."""
+        """Return the proxies that lead to the named server."""
         return [link for (_, target), link in self.links.items() if target == name]
 
     def links_between(self, some: Iterable[str], others: Iterable[str]) -> Iterator[Link]:
-        """The links from some to others; there is none between two clients, or to one."""
+        """Yield the proxies from the hosts in `some` to the hosts in `others`. No proxy leads to a client."""
         others = list(others)
         for one in some:
             for other in others:
                 if (one, other) in self.links:
                     yield self.links[one, other]
 
-    # -- what is done to disks and clocks ----------------------------------------------------------------------------
+    # -- disk and clock faults ---------------------------------------------------------------------------------------
 
     def limit_files(self, name: str, size: int | None) -> None:
-        """Let this member write nothing beyond `size` bytes of any file, as if its disk were full; None: it may.
+        """Simulate a full disk by limiting a server's files to `size` bytes. None removes the limit.
 
-        From outside, by the process's RLIMIT_FSIZE: its writes fail with EFBIG.
+        This sets the process's RLIMIT_FSIZE, so that its writes fail with EFBIG.
         """
         if not self.is_up(name) or self._processes[name].poll() is not None:
             return
@@ -215,44 +221,45 @@ class ChaosServers(LocalCluster):
             _, hard = resource.prlimit(process, resource.RLIMIT_FSIZE)
             resource.prlimit(process, resource.RLIMIT_FSIZE, (hard if size is None else size, hard))
         except ProcessLookupError:
-            pass  # it ended just now
+            pass  # the process has just exited
 
     async def trace(self, name: str, injection: str) -> None:
-        """Have strace inject this into the system calls of a member, until `untrace`; see `attach`.
+        """Inject a fault into a server's system calls with strace, until `untrace` is called.
 
-        Raises TracingError when it cannot.
+        Raises:
+            TracingError: If strace cannot attach.
         """
         if self.is_up(name) and self._processes[name].poll() is None and name not in self._tracers:
             self._tracers[name] = await asyncio.to_thread(attach, self.process_id(name), injection)
 
     def untrace(self, name: str) -> None:
-        """Let strace go."""
+        """Detach strace from the named server, if it is attached."""
         tracer = self._tracers.pop(name, None)
         if tracer is not None:
             let_go(tracer)
 
     def shift_clock(self, name: str, seconds: int) -> None:
-        """Let its wall clock be off by so many seconds, now and after every start."""
+        """Offset the named server's wall clock by `seconds`. The offset persists across restarts."""
         set_shift(self._clock_file(name), seconds)
 
     def _clock_file(self, name: str) -> Path:
         return self.directory / f"{name}.clock"
 
-    # -- what is known of them ---------------------------------------------------------------------------------------
+    # -- status ------------------------------------------------------------------------------------------------------
 
     async def statuses(self) -> Mapping[str, Mapping[str, Any]]:
-        """Ask all members that are up about themselves; returns the answers by id, without those that do not answer."""
+        """Return the status of each server that responds, by member id."""
         return {name: answer for name, answer in (await self.answers()).items() if "role" in answer}
 
 
 def client_name(slot: int) -> str:
-    """The name of a client's end of a link."""
+    """Return the host name of the client in `slot`."""
     return f"client-{slot}"
 
 
 # -- clocks ------------------------------------------------------------------------------------------------------------
 
-SHIFT_FILE = "CHAOS_CLOCK_FILE"  # in the environment: where the library finds how many seconds to add
+SHIFT_FILE = "CHAOS_CLOCK_FILE"  # names the file that contains the clock offset in seconds
 _SHIFT = struct.Struct("=q")
 
 SOURCE = f"""\
@@ -318,11 +325,13 @@ class ClockError(CopycatError):
 
 
 def build_library(directory: Path) -> Path:
-    """Compile the library that makes a wall clock jump into `directory`. Raises ClockError that says why not.
+    """Compile a preload library that shifts a process's wall clock, and return its path in `directory`.
 
-    It is loaded into the process, and changes the answers of CLOCK_REALTIME. Timers, waits and the other clocks are the
-    system's own. (libfaketime changes those, too, so that Python's threads wait wrongly for each other: servers under
-    it were ten to eighty times slower.)
+    The library changes only CLOCK_REALTIME. Timers, waits and the other clocks are unaffected. (libfaketime changes
+    those too, which breaks the waits between Python's threads, and made servers 10 to 80 times slower.)
+
+    Raises:
+        ClockError: If the library cannot be built on this machine.
     """
     if sys.platform != "linux":
         raise ClockError("the wall clock of a single process can be shifted on Linux only")
@@ -340,13 +349,13 @@ def build_library(directory: Path) -> Path:
 
 
 def set_shift(file: Path, seconds: int) -> None:
-    """Let the clock of the process that was started with this file be off by so many seconds, at once."""
+    """Set the wall clock offset of the process that was started with `file`. It takes effect immediately."""
     with file.open("r+b" if file.exists() else "wb") as target:  # in place: processes have it mapped
         target.write(_SHIFT.pack(seconds))
 
 
 def clock_environment(library: Path, file: Path) -> dict[str, str]:
-    """Return what a process needs in its environment; `file` exists."""
+    """Return the environment variables that preload the clock library. `file` must already exist."""
     return {"LD_PRELOAD": str(library), SHIFT_FILE: str(file)}
 
 
@@ -358,9 +367,9 @@ class TracingError(CopycatError):
 
 
 def why_no_strace() -> str | None:
-    """Return why system calls of a running process cannot be made to fail here; None: they can.
+    """Return the reason why strace cannot inject faults on this machine, or None if it can.
 
-    It is tried as it will be done, with a process that waits and is no child of strace.
+    Like a real injection, the probe attaches to a running process that is not a child of strace.
     """
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL) as waiting:
         try:
@@ -379,13 +388,17 @@ WAY_OUT = (
 
 
 def attach(process_id: int, injection: str) -> subprocess.Popen[str]:
-    """Have strace inject this into the system calls of a process, see strace(1), `-e inject`; returns when it does.
+    """Attach strace to a process to make system calls fail or stall, and return once it has attached.
 
-    They fail then, or take long. Attaching needs more rights than starting a program under strace. With Yama's
-    ptrace_scope 1, Ubuntu's default, only the processes that started a program may trace it, and containers may forbid
-    it to all.
+    Attaching needs more privileges than starting a program under strace. With Yama's ptrace_scope 1, which is Ubuntu's
+    default, only a process's ancestors may trace it, and containers may forbid tracing entirely. Call `detach_strace`
+    to end the injection.
 
-    `let_go` ends that. Raises TracingError with what strace said, and what to do.
+    Args:
+        injection: An expression for `-e inject`; see strace(1).
+
+    Raises:
+        TracingError: If strace cannot attach. The message includes strace's output and a suggested fix.
     """
     calls = injection.partition(":")[0]
     command = ["strace", "-f", "-o", os.devnull, "-p", str(process_id)]
@@ -417,7 +430,7 @@ def attach(process_id: int, injection: str) -> subprocess.Popen[str]:
 
 
 def let_go(tracer: subprocess.Popen[str]) -> None:
-    """End this strace; the process goes on by itself."""
+    """Terminate strace. The traced process keeps running."""
     tracer.terminate()
     tracer.wait()
     if tracer.stderr is not None:

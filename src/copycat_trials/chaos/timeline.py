@@ -1,8 +1,8 @@
-"""A chaos run as one HTML page that needs no other file.
+"""Renders a chaos run as a self-contained HTML page.
 
-From top to bottom it shows how many writes were acknowledged each second, who led, which faults there were, and what
-each client did: a row for each kind of resource, with a line from call to answer, coloured by outcome. Bands behind all
-of it show the faults.
+From top to bottom, the page shows the acknowledged writes per second, the leaders, the faults, and each client's
+operations. A client has a row for each resource type, in which each operation is a line from invocation to completion,
+coloured by outcome. Faults are also shaded in the background.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -37,7 +37,7 @@ SECOND = 1e9
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Band:
-    """A fault: from `begins` to `ends`, in ns."""
+    """The time span of one fault, in nanoseconds."""
 
     kind: str
     what: str
@@ -48,11 +48,11 @@ class Band:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Stroke:
-    """An operation, in ns.
+    """The time span of one client operation, in nanoseconds.
 
     Attributes:
-        slot: of its client.
-        row: its kind.
+        slot: The slot of the client.
+        row: The resource type, which determines the row.
     """
 
     slot: int
@@ -64,12 +64,12 @@ class Stroke:
 
 @dataclass(frozen=True, slots=True)
 class Picture:
-    """The picture of a run, in numbers. Times in ns.
+    """The data that the timeline of a chaos run displays. Times are in nanoseconds.
 
     Attributes:
-        leaders: from when on who leads, or None.
-        writes: when each was acknowledged.
-        healed: when faults were over.
+        leaders: The time of each change of leader, and the new leader or None.
+        writes: The time at which each write was acknowledged.
+        healed_at: The time at which all faults were removed.
     """
 
     begins: int
@@ -82,10 +82,10 @@ class Picture:
 
 
 def picture_of(history: History, slots: Mapping[int, int]) -> Picture:
-    """Gather what the history shows.
+    """Extract the timeline's data from a history.
 
     Args:
-        slots: the slot of each life, as process numbers have it.
+        slots: The slot of each client process, by its start number.
     """
     times = [event.time for event in history.events if event.process != NEMESIS] or [0, 1]
     begins = times[0]
@@ -114,7 +114,7 @@ def _strokes(history: History, slots: Mapping[int, int], end: int) -> Iterator[S
         else:
             outcome = event.type if event.type in (OK, FAIL) else "unknown"
             yield Stroke(slot=slot, row=row, outcome=outcome, begins=begun.pop(event.process), ends=event.time)
-    for process, since in begun.items():  # nothing ended it: its client was killed
+    for process, since in begun.items():  # never completed, because the client was killed
         slot, row = what[process]
         yield Stroke(slot=slot, row=row, outcome="unknown", begins=since, ends=min(end, since + int(SECOND / 2)))
 
@@ -142,7 +142,7 @@ def _band(since: int, facts: Mapping[str, Any], until: int) -> Band:
 
 
 def render(history: History, *, slots: Mapping[int, int], members: Sequence[str], verdict: Mapping[str, Any]) -> str:
-    """The page."""
+    """Return the HTML page for a run's history and verdict."""
     drawing = _Drawing(picture_of(history, slots), members, max(slots.values(), default=-1) + 1)
     counts = verdict["operations"]
     figures = {
@@ -185,7 +185,7 @@ def _problems(verdict: Mapping[str, Any]) -> Iterator[str]:
 
 
 class _Drawing:
-    """The picture as SVG. Everything is placed from above, and `top` is where the next thing goes."""
+    """Draws a Timeline as SVG, from top to bottom. `_top` is the y coordinate of the next section."""
 
     def __init__(self, picture: Picture, members: Sequence[str], clients: int) -> None:
         self._picture = picture
@@ -196,7 +196,7 @@ class _Drawing:
         self._parts: list[str] = []
 
     def svg(self) -> str:
-        """All of it."""
+        """Draw all sections, and return the SVG element."""
         self._draw_rate()
         self._draw_leaders()
         self._draw_faults()
@@ -214,7 +214,7 @@ class _Drawing:
         self._parts.append(f'<text class="label" x="{LEFT - 8}" y="{y:g}">{escape(text)}</text>')
 
     def _shine(self) -> Iterator[str]:
-        """Every fault, faintly, from top to bottom."""
+        """Yield a faint, full-height background rectangle for each fault."""
         for band in self._picture.bands:
             x = self._x(band.begins)
             width = max(1.0, self._x(band.ends) - self._x(band.begins))
@@ -296,7 +296,7 @@ class _Drawing:
             self._top += len(ROWS) * ROW_HEIGHT + GAP - 4
 
     def _merged(self, slot: int, row: str, outcome: str) -> Iterable[tuple[float, float]]:
-        """The strokes of one row, those that touch as one; each wide enough to be seen."""
+        """Return the (x, width) of one row's operations, widened to be visible and merged where they touch."""
         spans = sorted(
             (self._x(each.begins), self._x(each.ends))
             for each in self._picture.strokes

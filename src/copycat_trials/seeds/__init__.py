@@ -1,1 +1,1 @@
-"""Clusters drawn from seeds: their settings, faults and schedules, the run, and the search for a smaller one."""
+"""Seeded simulations: random settings and faults, fixed schedules, scripts, and the shrinking of failures."""

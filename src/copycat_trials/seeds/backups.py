@@ -13,7 +13,7 @@ from copycat.testing.simulator.disk import FaultyDisk
 from copycat.testing.simulator.loop import Host
 from copycat.testing.simulator.network import ADMIN_CERTIFICATE
 
-HOST = "backups"  # which no fault kills
+HOST = "backups"  # no fault kills this host
 PATH = f"{HOST}/latest.backup"
 TIMEOUT_SECONDS = 3.0
 

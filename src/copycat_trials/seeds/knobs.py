@@ -15,13 +15,12 @@ from typing import Final, NamedTuple
 
 
 class Knob(NamedTuple):
-    """A constant of the product.
-
-    Attributes: constant: Its name.
+    """A module constant of Copycat that a simulation may lower.
 
     Attributes:
-        modules: The module of `copycat` that defines it, followed by those that import it.
-        least: The lowest value with which the product must work. Its type is that of the constant.
+        constant: The name of the constant.
+        modules: The module of `copycat` that defines the constant, followed by the modules that import it.
+        minimum: The lowest value with which Copycat must work. It has the same type as the constant.
     """
 
     constant: str
@@ -30,7 +29,7 @@ class Knob(NamedTuple):
 
     @property
     def default(self) -> float:
-        """The value that the constant has now, which is its default outside a run."""
+        """The constant's current value, which is its default unless a simulation is running."""
         value: float = getattr(import_module(f"copycat.{self.modules[0]}"), self.constant)
         return value
 
@@ -69,7 +68,7 @@ KNOBS: Final = {
     "queue-skipped": Knob("PASSED_OVER_MAX", ("coordination.queue_machine",)),
     "queue-stale-ids": Knob("SPARE", ("coordination.queue_machine",)),
     "queue-stale-groups": Knob("SPARE", ("coordination.queue_index",)),
-    # Answers and events in parts.
+    # Paged responses and events.
     "queue-page-items": Knob("PAGE_ITEMS_MAX", ("coordination.queue_machine", "coordination.queue")),
     "page-keys": Knob("PAGE_KEYS_MAX", ("collections.watching",)),
     "page-bytes": Knob("PAGE_BYTES_MAX", ("collections.watching",)),
@@ -81,10 +80,10 @@ KNOBS: Final = {
 }
 
 SHARES: Final = (0.0, 0.4, 0.8, 1.0)
-"""A seed draws one of these as the probability that it lowers a knob."""
+"""The possible probabilities with which a seed lowers each knob. Each seed picks one of them."""
 
 SKEW: Final = 4
-"""The higher it is, the more values are near the least one. Most of a bound's range is above any simulated state."""
+"""Biases knob values towards their minimum, because most of a knob's range is larger than any simulated state."""
 
 
 def draw_knobs(rng: Random) -> tuple[str, ...]:
@@ -100,10 +99,10 @@ def draw_knobs(rng: Random) -> tuple[str, ...]:
 
 
 def parse_knobs(settings: Iterable[str]) -> dict[str, float]:
-    """Read settings of the form `name=value`.
+    """Parse knob settings of the form `name=value`.
 
     Raises:
-        ValueError: A name is unknown, or a value is no number between the knob's least value and its default.
+        ValueError: If a name is unknown, or a value is not a number between the knob's minimum and its default.
     """
     values = {}
     for setting in settings:
@@ -123,11 +122,11 @@ def parse_knobs(settings: Iterable[str]) -> dict[str, float]:
 
 @contextmanager
 def knobs_set(settings: Iterable[str]) -> Iterator[None]:
-    """Set these knobs in this whole process, and restore the defaults at the end."""
+    """Override the given knobs in the whole process, and restore their defaults on exit."""
     with ExitStack() as restore:
         for name, value in parse_knobs(settings).items():
             knob = KNOBS[name]
-            # All are imported first, or one that imports the constant would take the lowered value for its default.
+            # Import all modules first. Otherwise a later import would copy the lowered value as its default.
             for module in [import_module(f"copycat.{each}") for each in knob.modules]:
                 restore.callback(setattr, module, knob.constant, getattr(module, knob.constant))
                 setattr(module, knob.constant, value)

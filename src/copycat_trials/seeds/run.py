@@ -1,8 +1,8 @@
-"""Simulates seeds: each draws a cluster, a workload and a mix of faults, and is judged in the end.
+"""Runs seeded simulations. Each seed determines a cluster, a workload and a mix of faults.
 
-First come the faults. Meanwhile nothing acknowledged may be lost, nothing may happen twice, and no invariant may break.
-Then everything is repaired, and within a time limit the cluster must work fully: it has a leader, every pending call
-has ended, and all members have one state.
+While faults are injected, no acknowledged write may be lost, no command may be applied twice, and no invariant may be
+violated. Then the cluster is healed, and must recover within a time limit: it has a leader, every pending call
+completes, and all members reach the same state.
 
     report = run_seed(7)
     assert not report.problems, report
@@ -42,40 +42,41 @@ from copycat_trials.workload.workload import MACHINES, NEXT_MACHINES, RUSH, Work
 __all__ = ["Report", "Settings", "run_seed"]
 
 SECONDS = 60.0
-"""How long faults go on."""
+"""The default time for which faults are injected, in simulated seconds."""
 
 LIVENESS_SECONDS = 60.0
-"""Within this, once nothing hinders it, the cluster must be as good as new."""
+"""The time within which a healed cluster must recover fully."""
 
 FORMING = ("kill", "stop", "renew")
-"""What happens before the last member has come for the first time, so that there can be no cluster."""
+"""The faults that are injected during bootstrap, before the last member has started for the first time."""
 
-LAST_SECONDS = 8.0  # before the end of the faults: what lasts until the verdict
-UPGRADE_PAUSES = 8  # between two upgrades, while there are faults
+LAST_SECONDS = 8.0  # permanent faults start this long before the fault phase ends
+UPGRADE_PAUSES = 8  # the mean interval between upgrades is the fault phase divided by this
 
 CHECK_SECONDS = 0.25
-"""How often it is looked, while there are faults, whether something has gone wrong by now."""
+"""The interval at which a run checks for recorded problems while faults are injected."""
 
 EARLIER = Release.of(*MACHINES, level=Level.FIRST)
 
 COUNTERS = ("checked", "marks", "messages", "faults")
-"""What a report counts by name."""
+"""The fields of Report that are Counter objects."""
 
 
 @dataclass(slots=True, kw_only=True)
 class Report:
-    """The report of a seed. `problems` are what must not be; empty: all is well.
+    """The result and statistics of one seeded simulation.
 
     Attributes:
-        seconds: simulated.
-        events: deliveries, jobs of disks and faults, of which `trace` is the hash.
-        elections: terms that had a leader.
-        checked: what the judges looked at.
-        marks: which of MARKS were reached, how often.
-        messages: that members received of one another.
-        faults: by kind, what was done and what came of it.
-        actions: the faults that were begun, within `fault_seconds`.
-        outages: of a schedule in which leaders are lost, for how long there was no leader each time.
+        actions: The faults that were injected during `fault_seconds`.
+        problems: The violations that were found. The list is empty if the run passed.
+        seconds: The simulated duration of the run.
+        events: The number of network deliveries, disk jobs and faults. `trace` is their hash.
+        elections: The number of terms that had a leader.
+        outages: For schedules that remove leaders, the duration of each period without a leader.
+        marks: How often each coverage mark in MARKS was reached.
+        messages: The number of messages received between members, by type.
+        checked: The number of items that each checker examined.
+        faults: The number of injected faults and of their consequences, by type.
     """
 
     seed: int
@@ -102,7 +103,7 @@ class Report:
     trace: str = ""
 
     def as_dict(self) -> dict[str, Any]:
-        """The same as plain values, but for the actions."""
+        """Return the report as JSON-compatible values, without `actions`."""
         counters = {name: dict(sorted(getattr(self, name).items())) for name in COUNTERS}
         known = {**asdict(self), **counters}
         del known["actions"]
@@ -117,12 +118,13 @@ def run_seed(
     actions: Sequence[Action] | None = None,
     options: Mapping[str, Any] | None = None,
 ) -> Report:
-    """Simulate the cluster, work and faults of a seed. Always returns: what went wrong is in the report.
-
-    settings and actions are given instead of drawn, for example from a `script`.
+    """Run the simulation that `seed` determines. Failures are returned in the report instead of being raised.
 
     Args:
-        options: more of each RaftServer.
+        seconds: How long faults are injected, in simulated seconds.
+        settings: Settings to use instead of drawing them from the seed.
+        actions: Faults to inject instead of drawing them from the seed, for example from a script.
+        options: Additional options for each RaftServer.
     """
     report = Report(seed=seed, settings=settings or Settings.of_seed(seed), fault_seconds=seconds)
 
@@ -148,7 +150,7 @@ async def _run(
     if settings.former:
         await cluster.membership.outlive(settings.former)
     for number in range(1, settings.clients + 1):
-        beside = f"client-{number - 2}" if number > 2 else None  # they share their connections
+        beside = f"client-{number - 2}" if number > 2 else None  # later clients share the first two's connections
         await workload.begin(f"client-{number}", beside=beside, session_timeout=settings.session_timeout)
         judge_ends_of_sessions(cluster, f"client-{number}")
     end = cluster.loop.now + seconds
@@ -181,11 +183,11 @@ async def _run(
 async def _form(
     cluster: SimulatedCluster, nemesis: Nemesis, settings: Settings, actions: Sequence[Action] | None
 ) -> None:
-    """Members come, go and lose what they have not begun with, until the last one comes; then there is a cluster."""
+    """Kill, stop and wipe members during bootstrap, then start the last member and wait for a leader."""
     if actions is None:
         chooser = cluster.streams["forming"]
         length = settings.forming / 2
-        # What happens in the last second might be on its way still when the last one comes.
+        # Start no fault in the last second, or it might still be in progress when the last member starts.
         nemesis.draw(
             chooser, at_random(chooser, FORMING), pause=settings.forming / 5, length=length, before=settings.forming - 1
         )
@@ -198,8 +200,11 @@ async def _form(
 
 
 def _draw_upgrades(cluster: SimulatedCluster, nemesis: Nemesis, settings: Settings, seconds: float) -> None:
-    """A member loses its vote, and one after another is upgraded: all but one, or all, or who has held levels back once
-    more."""
+    """Schedule one change of a member's vote, and a rolling upgrade.
+
+    The number of upgrades is within one of the number of members. A member may thus stay behind, or a member that held
+    feature levels back may be upgraded again.
+    """
     chooser = cluster.streams["upgrade"]
     length = settings.fault_length
     times = chooser.randint(settings.members - 1, settings.members + 1)
@@ -208,20 +213,19 @@ def _draw_upgrades(cluster: SimulatedCluster, nemesis: Nemesis, settings: Settin
     nemesis.draw(chooser, repeat("upgrade"), pause=seconds / UPGRADE_PAUSES, length=length, times=times)
 
 
-# -- in a cluster -----------------------------------------------------------------------------------------------------
+# -- running a scenario ------------------------------------------------------------------------------------------------
 
 Play = Callable[[SimulatedCluster, Workload], Coroutine[Any, Any, None]]
 
 
 def simulated(report: Report, play: Play, options: Mapping[str, Any] | None = None) -> Report:
-    """Let `play` happen in a cluster with the report's settings, and return the report, with all that came of it and
-    all that went wrong.
+    """Run `play` on a cluster with the report's settings, and return the report with its results filled in.
 
     Args:
-        options: more of each RaftServer.
+        options: Additional options for each RaftServer.
     """
     settings = report.settings
-    began = time.process_time()  # for the report; nothing depends on it
+    began = time.process_time()  # only reported, so the run stays deterministic
 
     async def scenario(cluster: SimulatedCluster) -> None:
         cluster.invariants.replays_snapshots = bool(settings.knobs)
@@ -242,7 +246,7 @@ def simulated(report: Report, play: Play, options: Mapping[str, Any] | None = No
         "quiet_ms": round(1000 * settings.upgrade),
     }
     try:
-        # The collector would cost a sixth of the time, and a seed needs a few dozen megabytes.
+        # Garbage collection would take a sixth of the time, and a seed needs only a few dozen megabytes.
         with paused_collector(), knobs_set(settings.knobs):
             simulate(
                 scenario,
@@ -265,7 +269,7 @@ def simulated(report: Report, play: Play, options: Mapping[str, Any] | None = No
         if not report.problems:
             report.problems.append(f"{type(error).__name__}: {error}")
     if gc.isenabled():
-        gc.collect(0)  # all that has been made meanwhile is of the youngest generation
+        gc.collect(0)  # all objects from the run are still in the youngest generation
     report.cpu_seconds = time.process_time() - began
     return report
 
@@ -291,18 +295,19 @@ def _gather(cluster: SimulatedCluster, workload: Workload, report: Report) -> No
     report.checked = workload.figures
 
 
-# -- what a cluster must do in the end (reliability §1, 34) ------------------------------------------------------------
+# -- final liveness checks (reliability §1, invariant 34) --------------------------------------------------------------
 
 
 async def mend(cluster: SimulatedCluster) -> None:
-    """Mend all but what lasts, start all members that are of use, and wait until leader and members are certain."""
+    """Heal all temporary faults, restart the members, and wait for a leader and a committed configuration."""
     cluster.heal()
     for name, node in cluster.nodes.items():
         if node.may_start:
             cluster.start(name)
     if removed := [name for name, node in cluster.nodes.items() if node.is_up and cluster.membership.has_left(name)]:
-        await asyncio.sleep(PAUSE_SECONDS)  # until they have read whom they know
-    # With an empty directory one does not know that it was let in before, and keeps asking.
+        await asyncio.sleep(PAUSE_SECONDS)  # let them load their configuration
+    # Kill removed members that cannot learn of their removal. A wiped member does not know that it had joined, and
+    # keeps requesting to join.
     for name in (*cluster.forsaken(), *(name for name in removed if cluster.nodes[name].is_lost)):
         cluster.crash(name)
         cluster.nodes[name].has_left = True
@@ -311,18 +316,18 @@ async def mend(cluster: SimulatedCluster) -> None:
 
 
 async def recover(cluster: SimulatedCluster, workload: Workload, settings: Settings) -> None:
-    """34: nothing hinders it any more, so the cluster makes progress, and its leader stays."""
+    """Heal the cluster, and check that it makes progress and keeps its leader (invariant 34)."""
     await mend(cluster)
     for name in cluster.stranded():
         cluster.crash(name)
-    if len(workload.living) < min(2, settings.clients):  # one that is left of several makes too few calls to judge
+    if len(workload.living) < min(2, settings.clients):  # a single surviving client makes too few calls to check
         await workload.begin("client-anew", session_timeout=settings.session_timeout)
     if settings.upgrade:
         await _finish_upgrade(cluster, settings)
     hosts = [node.host for node in cluster.nodes.values() if node.host is not None]
     await cluster.until(lambda: all(each.is_running or each.is_dead for each in hosts), LIVENESS_SECONDS, "all to wake")
     await asyncio.sleep(settings.election_timeout_ms / 500)
-    await cluster.elected(LIVENESS_SECONDS)  # who led when all was mended may have given up at that moment
+    await cluster.elected(LIVENESS_SECONDS)  # the leader may have stepped down just as the cluster was healed
     term = max(map(cluster.term, cluster.nodes))
     calm = cluster.loop.now + settings.calm_seconds
     before, calls = workload.counts.ok, 5 * len(settings.work)
@@ -334,13 +339,16 @@ async def recover(cluster: SimulatedCluster, workload: Workload, settings: Setti
 
 
 async def _finish_upgrade(cluster: SimulatedCluster, settings: Settings) -> None:
-    """No level rises before its time, however quiet it is. 34: once all members run one release and none holds them
-    back, levels do, if no member is missing."""
+    """Upgrade the remaining members, and check when feature levels rise.
+
+    No level may rise before the upgrade is complete, however long the cluster is stable. Afterwards the levels must
+    rise, unless a member is missing (invariant 34).
+    """
     if cluster.releases.behind:
         await asyncio.sleep(2 * settings.upgrade + 1)
     for name in cluster.releases.behind:
         cluster.releases.upgrade(name)
-        # Its leader is to notice before the next one goes, as a person waits who upgrades a cluster.
+        # Like an operator, wait for the leader to notice each restart before upgrading the next member.
         await asyncio.sleep(settings.election_timeout_ms / 500)
         await cluster.elected(LIVENESS_SECONDS)
     if all(cluster.nodes[member.id].may_start for member in cluster.membership.members):
@@ -348,8 +356,11 @@ async def _finish_upgrade(cluster: SimulatedCluster, settings: Settings) -> None
 
 
 async def conclude(cluster: SimulatedCluster, workload: Workload, settings: Settings) -> list[str]:
-    """Mend all, let the cluster recover and the workload end. Returns every breach of what clients rely on; raises
-    SimulationError when some of that does not come to pass."""
+    """Heal the cluster, let the workload finish, and return the violations that its checkers find.
+
+    Raises:
+        SimulationError: If the cluster does not recover, or the workload does not finish.
+    """
     await recover(cluster, workload, settings)
     workload.stop()
     await cluster.until(lambda: not workload.living, LIVENESS_SECONDS, "pending calls to end")
@@ -360,7 +371,7 @@ async def conclude(cluster: SimulatedCluster, workload: Workload, settings: Sett
 
 
 async def _look(cluster: SimulatedCluster, workload: Workload) -> None:
-    """A client that knows nothing looks at what there is."""
+    """Send the final messages, and read the final state of all resources through a new client."""
     client = await cluster.client(JUDGE)
     try:
         await cluster.run_on(JUDGE, workload.say_last(client))
@@ -369,24 +380,33 @@ async def _look(cluster: SimulatedCluster, workload: Workload) -> None:
         raise SimulationError(f"what there is cannot be read in the end: {error}") from error
 
 
-WRITER = "writer"  # the client that measures
+WRITER = "writer"
 WRITES = 20
-WRITES_MORE = 30  # while a member's disk is full: then it shows whether anything grows
+WRITES_MORE = 30  # to reveal unbounded growth while a member's disk is full
 WRITE_BYTES = 8000
 PAUSE_SECONDS = 0.2
 ANSWER_SECONDS = 12.0
-"""For a write: several elections, or a few megabytes on a slow link, and far less than the rest of a client's life."""
+"""The timeout of a write, which allows for several elections, or for a few megabytes on a slow link.
+
+It is far shorter than the client's remaining lifetime.
+"""
 
 KEPT_TIMES = 3
 KEPT_BYTES = 64 << 10
-"""A leader may keep so many times as much of the log as a member that is well, and this: for who is catching up."""
+"""The allowance for followers that are catching up, in the limit on a leader's log size.
+
+The limit is LEADER_LOG_FACTOR_MAX times the log size of a healthy follower, plus this many bytes.
+"""
 
 
 async def endure(cluster: SimulatedCluster) -> None:
-    """34: a minority that is hindered for good costs the others nothing but its help. Raises SimulationError.
+    """Check that the cluster works normally while a minority has permanent faults (invariant 34).
 
-    They have a leader, and answer each write within a bound. And no member keeps more and more for those who do not
-    come: neither entries of the log nor bytes on the way.
+    The other members must have a leader, and acknowledge each write within a time limit. The leader must not accumulate
+    log entries or in-flight bytes for the unavailable members.
+
+    Raises:
+        SimulationError: If a check fails.
     """
     client = await cluster.client(WRITER, session_timeout=ANSWER_SECONDS)
     hindered = cluster.hindrances.members
@@ -403,7 +423,7 @@ async def endure(cluster: SimulatedCluster) -> None:
         await cluster.run_on(WRITER, write())
     except CopycatError as error:
         raise SimulationError(f"34: {why}, and the others did not answer a write: {error}") from error
-    # Who is slow takes what it is sent, in the end: until then it is kept.
+    # A slow member eventually accepts the entries, so the leader may retain them until then.
     is_awaited = Hindrance.SLOW in hindered.values()
     for growth in () if is_awaited else growths(cluster):
         raise SimulationError(f"34: {why}, and {growth}")
@@ -411,7 +431,11 @@ async def endure(cluster: SimulatedCluster) -> None:
 
 
 async def answer_all(cluster: SimulatedCluster, seconds: float) -> None:
-    """34: every living client is answered. Raises SimulationError."""
+    """Check that every live client can complete a write within `seconds` (invariant 34).
+
+    Raises:
+        SimulationError: If a client's write does not complete in time.
+    """
 
     async def call(name: str) -> None:
         while True:
@@ -420,7 +444,7 @@ async def answer_all(cluster: SimulatedCluster, seconds: float) -> None:
                 await values.put(name, cluster.loop.now, timeout=ANSWER_SECONDS)
                 return
             except CopycatError:
-                await asyncio.sleep(PAUSE_SECONDS)  # it may have to begin another session
+                await asyncio.sleep(PAUSE_SECONDS)  # the client may need a new session
 
     calls = {name: cluster.run_on(name, call(name)) for name in cluster.clients if not cluster.hosts[name].is_dead}
     await asyncio.wait(calls.values(), timeout=seconds)
@@ -429,7 +453,7 @@ async def answer_all(cluster: SimulatedCluster, seconds: float) -> None:
 
 
 def growths(cluster: SimulatedCluster) -> Iterator[str]:
-    """Yield what the leader keeps for members that do not take it."""
+    """Yield a message for each excess of log entries or in-flight bytes that the leader holds for lagging members."""
     name = cluster.leader()
     rafts = {
         name: node.server.driver.raft

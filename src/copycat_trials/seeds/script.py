@@ -1,4 +1,4 @@
-"""Simulations as text, for people to read, change and keep: settings, and one line for each fault.
+"""Simulation scripts: an editable text format with the settings of a run, and one line for each fault.
 
     # All three lose their power at once, while clients write.
     copycat-simulation/1
@@ -8,12 +8,12 @@
 
     3.2 cut-power members=a,b,c until 3.9
 
-A comment begins with #. The first other line names the format. Then comes a line for each setting of
-`simulator.Settings` that differs from its default: `seed` decides all that is random, and `seconds` is how long faults
-continue. A line that begins with a number is a fault: its time, its name in `faults.FAULTS`, its arguments, and its
-end. Without `until` it ends by itself, or when everything is repaired.
+Comments begin with #. The first other line names the format. It is followed by a line for each field of
+`simulator.Settings` that differs from its default. `seed` determines all randomness, and `seconds` is how long faults
+are injected. A line that begins with a number is a fault, with its start time, its name in `faults.FAULTS`, its
+arguments, and its end time. A fault without `until` ends by itself, or when the cluster is healed.
 
-A script made from a seed leaves the same trace as the seed.
+A script that was generated from a seed produces the same trace as the seed.
 """
 
 import math
@@ -33,14 +33,18 @@ from copycat_trials.workload.workload import WORKS
 
 FORMAT = "copycat-simulation/1"
 DRAWING = ("fault_pause", "fault_length", "faults", "last")
-"""Settings by which faults are drawn: in a script they have been."""
+"""The settings that only control how faults are drawn. Scripts omit them, because they list the faults."""
 SETTINGS: dict[str, "Field[Any]"] = {
     field.name.replace("_", "-"): field for field in fields(Settings) if field.name not in DRAWING
 }
 
 
 class ScriptError(UsageError, ValueError):
-    """A script that cannot be read, or that no cluster could run. `line` counts from 1; 0: the script as a whole."""
+    """A script has a syntax error, or describes a simulation that no cluster could run.
+
+    Attributes:
+        line: The line number, counted from 1, or 0 if the error concerns the whole script.
+    """
 
     def __init__(self, message: str, *, line: int = 0) -> None:
         super().__init__(f"line {line}: {message}" if line else message)
@@ -49,10 +53,11 @@ class ScriptError(UsageError, ValueError):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Script:
-    """A simulation, fault by fault. `about`: what it shows, in lines of text.
+    """A simulation with an explicit list of faults.
 
     Attributes:
-        seconds: how long faults go on.
+        seconds: How long faults are injected.
+        about: A description, which is written as the script's leading comment.
     """
 
     seed: int
@@ -63,17 +68,21 @@ class Script:
 
     @classmethod
     def of(cls, report: Report) -> "Script":
-        """Write down all that was done in a simulation."""
+        """Create a script that reproduces the simulation in `report`."""
         return cls(
             seed=report.seed, seconds=report.fault_seconds, settings=report.settings, actions=tuple(report.actions)
         )
 
     def run(self) -> Report:
-        """Do it. Always returns: what went wrong is in the report."""
+        """Run the script. Failures are returned in the report instead of being raised."""
         return run_seed(self.seed, seconds=self.seconds, settings=self.settings, actions=self.actions)
 
     def check(self) -> None:
-        """Raises ScriptError unless a cluster could be like this, and survive it."""
+        """Check that the settings are valid, and that a cluster can survive the faults.
+
+        Raises:
+            ScriptError: If the script is invalid.
+        """
         settings = self.settings
         if not 1 <= settings.members <= MEMBERS_MAX:
             raise ScriptError(f"a cluster has 1 to {MEMBERS_MAX} members, not {settings.members}")
@@ -96,7 +105,7 @@ class Script:
             )
 
     def __str__(self) -> str:
-        """The text of it, which `parse` reads."""
+        """Return the script in the text format that `parse` reads."""
         lines = [f"# {line}".rstrip() for line in self.about.splitlines()]
         lines += [FORMAT, f"seed {self.seed}", f"seconds {_shown(self.seconds)}"]
         lines += [
@@ -109,7 +118,11 @@ class Script:
 
 
 def run_script(text: str) -> Report:
-    """Do what a script says. Raises ScriptError when it cannot be read."""
+    """Parse and run a script.
+
+    Raises:
+        ScriptError: If the script is invalid.
+    """
     return parse(text).run()
 
 
@@ -122,7 +135,7 @@ def _words(value: Any) -> Iterator[str]:
 
 
 def _shown(number: float) -> str:
-    """Write a number so that reading it gives the same."""
+    """Format a number so that parsing it returns exactly the same value."""
     return str(int(number)) if number == int(number) and abs(number) < 1e15 else repr(number)
 
 
@@ -136,7 +149,11 @@ def _action_text(action: Action) -> str:
 
 
 def parse(text: str) -> Script:
-    """Parse a script. Raises ScriptError, which names the line."""
+    """Parse the text of a script.
+
+    Raises:
+        ScriptError: If the script is invalid. The message names the line.
+    """
     about: list[str] = []
     found: dict[str, Any] = {}
     actions: list[tuple[int, Action]] = []
@@ -174,7 +191,7 @@ def _begins(words: list[str]) -> bool:
 
 
 def _enough(actions: list[Action]) -> float:
-    """Seconds after which all of them have ended."""
+    """Return a duration, in seconds, by which all of `actions` have ended."""
     return 5.0 + math.ceil(max((action.until or action.at for action in actions), default=5.0))
 
 
@@ -250,11 +267,11 @@ READERS: dict[str, Callable[[str], Value]] = {
     **dict.fromkeys(("host", "member", "client", "source", "target", "kind"), str),
     **dict.fromkeys(("members", "side", "other", "turned"), _hosts),
 }
-"""How the arguments of faults are read by their names; all others are numbers."""
+"""The parser of each non-numeric fault argument, by argument name."""
 
 
 def names_of(settings: Settings) -> tuple[list[str], list[str]]:
-    """The members and the clients there are."""
+    """Return the names of the initial members and of the clients."""
     return list(NAMES[: settings.members]), [f"client-{number + 1}" for number in range(settings.clients)]
 
 

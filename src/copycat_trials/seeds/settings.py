@@ -1,4 +1,4 @@
-"""Settings that a seed of the simulator draws: a cluster, what its clients do, and which faults it must bear."""
+"""The random settings of a seeded simulation: the cluster, the client workloads, and the types of faults."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -12,25 +12,29 @@ from copycat_trials.workload.workload import USUAL_WORKS, WORKS
 
 DUELS = ("refusing-partition", "old-leader")
 DUELS_SHARE = 0.2
-"""Of all seeds have these faults alone, by which two believe that they lead: among others they seldom come so far."""
+"""The fraction of seeds that use only the faults that make two members believe they are the leader.
+
+In a mix with other faults, that situation rarely arises.
+"""
 
 STANDSTILLS = ("standstill",)
 LOSSES = ("forget", "forget", "forget", "join", "remove", "reinforce")
 STANDSTILLS_SHARE, LOSSES_SHARE = 0.08, 0.12
-"""Of all seeds have these alone: the ones, because they are about what clients hold; the others, because only members
-that others reach, and have not killed meanwhile, can tell one that has forgotten what it lacks."""
+"""The fractions of seeds that use only leader stalls, or only data loss.
+Stalls need clients that hold locks. Data loss is detectable only by members that are reachable and have not restarted.
+"""
 
 CHANGES = ("join", "remove", "change-vote", "hand-over", "hand-over", "silent-heir", "old-leader", "slow-disk", "kill")
 CHANGES_SHARE = 0.3
-"""Of all seeds have these, by which members change while no member is certain who leads."""
+"""The fraction of seeds that concentrate on membership changes while leadership is unstable."""
 
 FORMING_SECONDS = (3.0, 12.0)
 FORMING_SHARE, BUSY_SHARE, FORMER_SHARE, MIXED_SHARE = 0.2, 0.3, 0.2, 0.2
-"""Of the seeds whose members are near to one another."""
+"""The fractions of the seeds with a fast network that have each of these conditions."""
 
 NEVER_AMONG_OTHERS = ("renew", "upgrade", "forget")
 OFTEN = tuple(name for name in FAULTS if name not in NEVER_AMONG_OTHERS and not name.endswith("-for-good"))
-"""What may begin at any time, again and again."""
+"""The faults that may start at any time, and any number of times."""
 
 LAST = (
     ("dead-for-good",),
@@ -43,26 +47,32 @@ LAST = (
     ("cut-for-good",),
     ("cut-for-good", "unwise-change"),
 )
-"""What begins last, and goes on while the others are judged."""
+"""The possible sequences of faults at the end of a run, which begin with a fault that lasts through the checks."""
 LAST_SHARE = 0.8
 
 DISTANT_SHARE = 0.16
-"""Of all seeds, but for the duels, have members far from one another, and as many narrow links that carry much."""
-BANDWIDTH = 800_000  # bytes in an election timeout of a second
+"""The fraction of seeds with high latency, and also the fraction with low bandwidth and bulk writes.
+
+Seeds that concentrate on dual leaders are excluded.
+"""
+BANDWIDTH = 800_000  # bytes per election timeout
 
 MORE_WORK = tuple(kind for kind in WORKS if kind not in (*USUAL_WORKS, "bulk", "slow-commands"))
-"""What some seeds have besides: users whose rights come and go, a map that
-all clients watch, writes that rest on a lock, transactions, and the resources that the first release does not have."""
-MORE_WORK_SHARE = 0.15  # of all seeds have each
+"""The workloads that only some seeds run.
+
+They cover changing user rights, a watched map, writes guarded by a lock, transactions, and the resource types that were
+added after the first release.
+"""
+MORE_WORK_SHARE = 0.15  # the probability of each optional workload
 
 UPGRADE_SHARE = 0.29
-"""Of the seeds in which no member forgets begin with an earlier release: a quarter of all."""
+"""The fraction of seeds without data loss that start with an earlier release. That is a quarter of all seeds."""
 QUIET_SECONDS = (0.1, 0.5, 2.0)
 
 LISTING_KNOBS = ("page-keys=", "page-bytes=", "page-scanned-keys=")
 
 FORMER = 3000
-"""Members that have come and gone, in a cluster that replaces its machines every few hours."""
+"""The number of removed members in a long-lived cluster that replaces its machines every few hours."""
 
 CIRCUMSTANCES: dict[str, Callable[["Settings"], bool]] = {
     "a last member that comes late": lambda settings: settings.forming > 0,
@@ -76,42 +86,43 @@ CIRCUMSTANCES: dict[str, Callable[["Settings"], bool]] = {
     "answers that take longer than a heartbeat": lambda settings: 2000 * settings.latency[0] > settings.heartbeat_ms,
     "narrow links that carry much": lambda settings: settings.bandwidth > 0 and "bulk" in settings.work,
 }
-"""What some seeds have to bear all the time, and others not."""
+"""The conditions that apply throughout the runs of some seeds, each with a predicate on the settings."""
 
 RARE = ("rot", "wipe", "join", "remove", "change-vote")
-"""Drawn twice as often, because few clusters can bear them, and none at any time."""
+"""The faults that are enabled in twice as many seeds, because the cluster's state seldom allows them."""
 
 KINDS_OF_WORK = 4
-"""In a seed; all of them would cost twice the time, and find less in it."""
+"""The number of standard workloads in a seed. Running all of them would take twice as long and find fewer bugs."""
 CALM_SECONDS = 5.0
-"""In the end nothing hinders anybody for so long at least, and longer where there is work that might."""
+"""The minimum time for which the healed cluster must keep its leader. Heavy workloads extend it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
-    """The settings that a seed draws. Times in seconds.
+    """The settings of a seeded simulation. Times are in seconds unless the name says otherwise.
 
     Attributes:
-        append_bytes_max: of what one append carries
-        install_bytes_max: a piece of a snapshot.
-        snapshot_log_size: bytes by which a log grows between two.
-        latency: of links, from and to.
-        bandwidth: of links, in bytes a second; 0 is no limit.
-        mixed: 1 when members have times and sizes of their own.
-        forming: when the last member comes for the first time; 0: with the others.
-        former: how many members have come and gone before.
-        upgrade: when members begin with an earlier release and are upgraded, for how long nothing may have changed
-            before levels rise; 0: they are not.
-        work: keys of `workload.WORKS`.
-        pace: seconds for each call of a kind.
-        faults: keys of `faults.FAULTS`, one of which begins every `fault_pause` on average, and lasts `fault_length` at
-            most.
-        last: those that begin last, in order.
-        knobs: lowered bounds, as `name=value` of `knobs.KNOBS`.
-        step_seconds: the longest time that a step of a scan takes.
-        snapshot_interval: between two snapshots, state checks and backups; for the last two, 0 is never.
-        check_interval: between two snapshots, state checks and backups; for the last two, 0 is never.
-        backup_interval: between two snapshots, state checks and backups; for the last two, 0 is never.
+        append_bytes_max: The maximum size of the entries in one append request.
+        install_bytes_max: The maximum size of a snapshot chunk.
+        snapshot_log_size: The log growth, in bytes, that triggers a snapshot.
+        latency: The minimum and maximum latency of links.
+        bandwidth: The bandwidth of links, in bytes per second. 0 means no limit.
+        mixed: 1 if the members have different timeouts and size limits.
+        forming: When the last member starts for the first time. 0 means together with the others.
+        former: The number of members that joined and left before the run.
+        upgrade: If positive, the members start with an earlier release and are upgraded, and the cluster must be stable
+            for this long before feature levels rise.
+        work: The workloads to run, as keys of `workload.WORKLOADS`.
+        pace: The mean interval between two calls of each workload.
+        fault_pause: The mean interval between the starts of two faults.
+        fault_length: The maximum duration of a fault.
+        faults: The faults to choose from, as keys of `faults.FAULTS`.
+        last: The faults to inject at the end, in order.
+        knobs: The lowered limits, each as `name=value` with a name from `knobs.KNOBS`.
+        step_seconds: The maximum duration of one step of a state scan.
+        snapshot_interval: The interval between snapshots.
+        check_interval: The interval between state checks. 0 disables them.
+        backup_interval: The interval between backups. 0 disables them.
     """
 
     members: int = 3
@@ -149,17 +160,17 @@ class Settings:
 
     @classmethod
     def draw(cls, chooser: Random) -> "Settings":
-        """Settings as the chooser likes."""
+        """Draw random settings for the cluster, the standard workloads and the faults."""
         election = chooser.choice((300, 500, 1000, 2000))
-        beats = chooser.choice((3, 5, 8))  # of the leader, within it
-        share = chooser.choice((0.2, 0.6))  # a few kinds of faults, each often; or many, mixed
+        beats = chooser.choice((3, 5, 8))  # heartbeats per election timeout
+        share = chooser.choice((0.2, 0.6))  # a few frequent fault types, or a broad mix
         drawn = cls(
             members=chooser.choice((1, 2, 3, 3, 3, 3, 4, 5)),
             clients=chooser.randint(2, 4),
             election_timeout_ms=election,
             heartbeat_ms=election // beats,
             lease_ms=round(election * chooser.choice((0.7, 0.9) if beats == 3 else (0.5, 0.7))),
-            append_bytes_max=chooser.choice((1 << 20, 400)),  # all that a member lacks at once, or block by block
+            append_bytes_max=chooser.choice((1 << 20, 400)),  # catch up at once, or block by block
             install_bytes_max=chooser.choice((256 << 10, 1000)),
             snapshot_log_size=chooser.choice((2 << 10, 8 << 10, 32 << 10, 32 << 20)),
             latency=chooser.choice(((0.0001, 0.001), (0.0005, 0.005), (0.002, 0.03))),
@@ -182,7 +193,7 @@ class Settings:
         return drawn._with_circumstances(chooser)
 
     def _with_duels(self, chooser: Random) -> "Settings":
-        """These, changed so that two who believe that they lead are as likely as can be, and noticed."""
+        """Return a copy that maximizes the chance of two members acting as leader, and of detecting it."""
         election = chooser.choice((1000, 2000))
         return replace(
             self,
@@ -190,7 +201,7 @@ class Settings:
             clients=4,
             election_timeout_ms=election,
             heartbeat_ms=election // 5,
-            lease_ms=election // 2,  # as short as may be: after that another may lead
+            lease_ms=election // 2,  # the shortest lease, after which another member may become leader
             append_bytes_max=400,
             fault_pause=4.0,
             fault_length=4.0,
@@ -199,14 +210,14 @@ class Settings:
         )
 
     def _with_changes(self) -> "Settings":
-        """These, changed so that members come and go all the time, and it is noticed when a member takes no heed."""
+        """Return a copy with constant membership changes, tuned to expose a member that ignores a change."""
         return replace(
             self,
             members=3,
             clients=4,
             election_timeout_ms=1000,
             heartbeat_ms=200,
-            lease_ms=900,  # as long as may be: for so long no client reads what another leader wrote
+            lease_ms=900,  # the longest lease, during which no client may read another leader's writes
             append_bytes_max=400,
             pace=0.8,
             fault_pause=0.7,
@@ -216,7 +227,7 @@ class Settings:
         )
 
     def with_standstills(self, chooser: Random) -> "Settings":
-        """These, changed so that old leaders answer clients that hold something, or return to them."""
+        """Return a copy in which stalled, deposed leaders respond to clients that hold locks or reconnect."""
         return replace(
             self,
             members=3,
@@ -233,7 +244,7 @@ class Settings:
         )
 
     def with_losses(self, chooser: Random) -> "Settings":
-        """These, changed so that members forget what they have acknowledged, while others come and go."""
+        """Return a copy in which members lose acknowledged data while other members join and leave."""
         return replace(
             self,
             members=chooser.choice((1, 3, 3, 5)),
@@ -248,8 +259,11 @@ class Settings:
         )
 
     def _with_distance(self, *, is_far: bool) -> "Settings":
-        """These, changed so that an answer takes longer than a heartbeat, or else what is written at once longer than
-        an election timeout, and neither is a reason for anything."""
+        """Return a copy with high latency if `is_far`, and otherwise with low bandwidth and bulk writes.
+
+        A round trip then takes longer than a heartbeat, or a burst of writes takes longer than an election timeout.
+        Neither may disrupt the cluster.
+        """
         election = max(self.election_timeout_ms, 1000)
         times = replace(
             self, election_timeout_ms=election, heartbeat_ms=election // 8, lease_ms=election // 2, session_timeout=5.0
@@ -268,8 +282,7 @@ class Settings:
         )
 
     def _with_circumstances(self, chooser: Random) -> "Settings":
-        """These, in a cluster that has a past, members of several makes or far apart, and work that takes its time; or
-        not."""
+        """Return a copy with random extra conditions, such as former members, mixed settings or a slow network."""
         chances = [chooser.random() for _ in range(5)]
         if self.faults != DUELS and chances[3] < 2 * DISTANT_SHARE:
             return replace(self._with_distance(is_far=chances[3] < DISTANT_SHARE), last=self._last(chooser))
@@ -289,13 +302,13 @@ class Settings:
         return chooser.choice(LAST) if chooser.random() < LAST_SHARE and self.members > 2 else ()
 
     def with_more_work(self, seed: int) -> "Settings":
-        """These, with what this seed has besides."""
+        """Return a copy with the optional workloads that `seed` selects."""
         more = [work for work in MORE_WORK if Random(f"{seed}/{work}").random() < MORE_WORK_SHARE]
         return replace(self, work=(*self.work, *more))
 
     def with_incremental_work(self, rng: Random) -> "Settings":
-        """Return these settings with drawn bounds and intervals, so that incremental jobs overlap."""
-        # A listing is of one moment only within a page, and the judge of groups expects that of `members`.
+        """Return a copy with random knobs and intervals, so that incremental background jobs overlap."""
+        # A listing is atomic only within one page, and the group checker expects `members` to be atomic.
         knobs = tuple(
             knob for knob in draw_knobs(rng) if "group" not in self.work or not knob.startswith(LISTING_KNOBS)
         )
@@ -310,13 +323,19 @@ class Settings:
         )
 
     def with_upgrade(self, chooser: Random) -> "Settings":
-        """These, with members that are upgraded, or not. None is where members forget: only leaders that were not
-        started again can tell them."""
+        """Return a copy that randomly includes a rolling upgrade.
+
+        Seeds with data loss never upgrade, because only a leader that has not restarted can detect the loss.
+        """
         is_upgraded = chooser.random() < UPGRADE_SHARE and self.faults != LOSSES
         return replace(self, upgrade=chooser.choice(QUIET_SECONDS) if is_upgraded else 0.0)
 
     def config(self) -> RaftConfig:
-        """The times of consensus. Raises ConfigurationError when they do not go together."""
+        """Return the RaftConfig for these settings.
+
+        Raises:
+            ConfigurationError: If the timeouts are inconsistent.
+        """
         return RaftConfig(
             election_timeout_ms=self.election_timeout_ms,
             heartbeat_ms=self.heartbeat_ms,
@@ -327,17 +346,19 @@ class Settings:
 
     @property
     def latecomers(self) -> tuple[str, ...]:
-        """The members that come late, and without whom no cluster forms: the last one, or none."""
+        """The members whose late start delays bootstrap: either the last member or none."""
         return (NAMES[self.members - 1],) if self.forming else ()
 
     @property
     def calm_seconds(self) -> float:
-        """The seconds for which it is watched in the end that no member takes a leader's place: once all have
-        worked."""
+        """How long the healed cluster must keep its leader, which is long enough for every workload to run."""
         return CALM_SECONDS * (3 if "bulk" in self.work else 2 if "slow-commands" in self.work else 1)
 
     def configs(self) -> dict[str, RaftConfig]:
-        """Those of members that have others: times within which none takes another for dead, and any sizes."""
+        """Return each member's RaftConfig if `mixed` is set, and otherwise an empty dict.
+
+        The size limits differ freely. The timeouts differ only so much that no member wrongly suspects another.
+        """
         config = self.config()
         patient = replace(config, election_timeout_ms=2 * self.election_timeout_ms, notice_ms=0, append_bytes_max=4000)
         eager = replace(

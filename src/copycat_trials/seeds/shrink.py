@@ -1,8 +1,7 @@
-"""Makes a failing simulation smaller: less time, fewer faults, clients and members, and the same failure.
+"""Shrinks a failing simulation to less time and fewer faults, clients and members, preserving the failure.
 
-Without some part it is another run, which may fail for another reason, or not at all. So each candidate is run, and
-kept only if it breaks the same rule. The result is not the smallest possible script, but one from which no single part
-can be left out.
+Removing any part changes the run, which may then pass or fail for another reason. Each candidate is therefore run, and
+accepted only if it violates the same rule. The result is a local minimum: no single part can be removed from it.
 """
 
 import math
@@ -20,18 +19,17 @@ from copycat_trials.seeds.run import Report, Settings
 from copycat_trials.seeds.script import SETTINGS, Script, ScriptError, names_of
 
 TRIES = 200
-"""Of a seed of a minute this takes some minutes."""
+"""The default limit on candidate runs. For a one-minute simulation, they take a few minutes."""
 USUAL = Settings()
-LEAST = ("members", "clients", "work")  # settings that are made less, whatever is usual
-SOON = 1.0  # seconds: by then most clusters have a leader, and clients have begun
+LEAST = ("members", "clients", "work")  # reduced, instead of being reset to their defaults
+SOON = 1.0  # by then, most clusters have a leader and active clients
 
 _WHERE = re.compile(r"^(seed -?\d+: )?(at [\d.]+ s(, member \w+)?: )?")
 _RULE = re.compile(r"(?:^|: )(\d\d?): ")
 
 
 def kind(problem: str) -> str:
-    """Return what sort of problem it is: the number of the rule that was broken, or what was said, without its
-    particulars."""
+    """Return a key that identifies a failure across runs: its invariant number, or its message without details."""
     rule = _RULE.search(problem)
     if rule is not None:
         return rule[1]
@@ -46,11 +44,15 @@ def shrink(
     run: Callable[[Script], Report] = Script.run,
     tell: Callable[[str], object] = lambda _: None,
 ) -> Script:
-    """Find a smaller script that fails as `script` does, in a limited number of runs; its first problem says how that
-    is.
+    """Find a smaller script that fails in the same way as `script`, using at most `tries` runs.
+
+    The failure to preserve is the first problem that `script` reports.
 
     Args:
-        tell: called with every step. Raises UsageError when `script` does not fail.
+        tell: Called with a progress message at each step.
+
+    Raises:
+        UsageError: If `script` does not fail.
     """
     return _Shrinking(script, tries, run, tell).result()
 
@@ -97,7 +99,7 @@ class _Shrinking:
         return replace(self._best, about=about)
 
     def _is_enough(self, candidate: Script, what: str) -> bool:
-        """Whether this fails in the same way; if so, it is what will be made smaller."""
+        """Run `candidate`, and adopt it as the best script if it fails in the same way. Return whether it did."""
         text = str(candidate)
         if text in self._known or self._tried >= self._tries:
             return False
@@ -105,7 +107,7 @@ class _Shrinking:
         try:
             candidate.check()
         except ScriptError:
-            return False  # no cluster has to survive it
+            return False  # a cluster is not required to survive this script
         self._tried += 1
         report = self._run(candidate)
         if self._kind not in map(kind, report.problems):
@@ -119,7 +121,7 @@ class _Shrinking:
         )
         return True
 
-    # -- what may be left out ----------------------------------------------------------------------------------------
+    # -- removing parts ----------------------------------------------------------------------------------------------
 
     def _leave_out_what_comes_later(self) -> None:
         failed_at = math.ceil(self._report.seconds)
@@ -136,7 +138,7 @@ class _Shrinking:
             self._is_enough(replace(self._best, actions=kept), f"without {name}")
 
     def _leave_out_faults(self) -> None:
-        """All, or half of them, or the other half, and so on to single ones: ddmin, of Zeller and Hildebrandt."""
+        """Try removing all faults, then each half, and so on down to single faults (ddmin, Zeller and Hildebrandt)."""
         size = len(self._best.actions)
         while size:
             start = 0
@@ -172,7 +174,7 @@ class _Shrinking:
             if self._is_enough(fitted(self._best, **{hosts: count}), f"fewer {hosts}"):
                 break
 
-    # -- what may be said more simply --------------------------------------------------------------------------------
+    # -- simplifying values ------------------------------------------------------------------------------------------
 
     def _begin_sooner(self) -> None:
         early = min((action.at for action in self._best.actions), default=0.0) - SOON
@@ -189,7 +191,7 @@ class _Shrinking:
                 break
 
     def _set_as_usual(self) -> None:
-        """All the settings, or each by itself."""
+        """Try resetting all settings to their defaults at once, and otherwise each setting individually."""
         names = [field.name for field in SETTINGS.values() if field.name not in LEAST]
         for group in (names, *([name] for name in names)):
             usual = {name: getattr(USUAL, name) for name in group}
@@ -199,12 +201,12 @@ class _Shrinking:
 
 
 def _moved(action: Action, move: Callable[[float], float]) -> Action:
-    """The same at other times."""
+    """Return a copy of `action` with `move` applied to its start and end times."""
     return replace(action, at=move(action.at), until=None if action.until is None else move(action.until))
 
 
 def _less_hit(action: Action) -> Iterator[Action]:
-    """The same with one host less in one of its groups."""
+    """Yield every copy of `action` that has one host removed from one of its host lists."""
     for name, value in action.arguments.items():
         if isinstance(value, tuple) and len(value) > 1:
             for gone in value:
@@ -213,7 +215,7 @@ def _less_hit(action: Action) -> Iterator[Action]:
 
 
 def fitted(script: Script, **hosts: Any) -> Script:
-    """The same with so many `members` or `clients`, and without what would happen to those that are gone."""
+    """Return a copy of `script` with a new number of `members` or `clients`, without the faults on removed hosts."""
     settings = replace(script.settings, **hosts)
     there = {name for names in names_of(settings) for name in names}
     there |= {str(action.arguments["member"]) for action in script.actions if FAULTS[action.fault].brings}

@@ -1,1 +1,1 @@
-"""Workloads: what clients do, and how it is judged afterwards: one file for each kind of work."""
+"""Client workloads for fault-injection tests. Each module has a workload and the checker of its history."""

@@ -1,6 +1,7 @@
-"""Large values, which all clients write at the same moments: more than a link carries within an election timeout.
+"""A workload in which all clients simultaneously write more data than a link carries in an election timeout.
 
-Each client has its own keys. So each key has the last value that was acknowledged, or one that the client wrote later.
+Each client has its own keys. At the end, each key must have its last acknowledged value, or a value that was written
+later.
 """
 
 import asyncio
@@ -15,19 +16,19 @@ from copycat.handle import Copycat
 from copycat.testing.history import OK, History
 from copycat_trials.workload.work import CALL_SECONDS, Check, Site, Work, checked
 
-EVERY_SECONDS = 15.0  # by true time, so that all are at it at once
+EVERY_SECONDS = 15.0  # on the shared clock, so that all clients write at once
 KEYS = 8
 VALUE_BYTES = 40_000
 
 
 class BulkWork(Work):
-    """Every client loads all of its keys again, at once with all others."""
+    """A workload in which all clients periodically overwrite their keys with large values, at the same moment."""
 
     path = "bulk"
 
     def __init__(self, site: Site) -> None:
         super().__init__(site)
-        self._written: dict[str, None] = {}  # the keys that have a value
+        self._written: dict[str, None] = {}
 
     async def use(self, name: str, client: Copycat, chooser: Random) -> None:
         values: DistributedMap[str, str] = await self.create(client, self.path, DistributedMap[str, str])
@@ -39,7 +40,7 @@ class BulkWork(Work):
                 await asyncio.gather(*(self._load(values, f"{name}/{key}", number, key) for key in range(KEYS)))
 
     async def _load(self, values: DistributedMap[str, str], key: str, number: int, place: int) -> None:
-        await asyncio.sleep(place * 0.001)  # in turns of its own, or it would travel as one piece
+        await asyncio.sleep(place * 0.001)  # stagger the writes, or they would be sent as one batch
         try:
             put = partial(values.put, key, f"{number} ".ljust(VALUE_BYTES, "."), timeout=CALL_SECONDS)
             record = partial(self.recorder.caller(self.path).record, "put", key=key, value=number)

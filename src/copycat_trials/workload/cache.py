@@ -1,5 +1,7 @@
-"""A cache, checked by linearizability: entries may go at any time, and none returns that was replaced, removed or
-dropped. In the end, what was used longest ago makes room.
+"""A linearizability workload for a cache.
+
+Entries may be evicted at any time, but a replaced, removed or evicted value must never reappear. A final step checks
+that the least recently used entry is evicted first.
 """
 
 from collections.abc import Iterator
@@ -15,12 +17,15 @@ from copycat.testing.linearizability import IMPOSSIBLE, Impossible, Model
 from copycat_trials.workload.work import CALL_SECONDS, EXACT, Check, Work, breaches_seen, checked, linearizable
 
 KEYS = 6
-LIMIT_BYTES = 3 * (ENTRY_BYTES + 20)  # for about half of them
-LEFT = "acd"  # in the end
+LIMIT_BYTES = 3 * (ENTRY_BYTES + 20)  # enough for about half of the keys
+LEFT = "acd"
 
 
 class CacheModel(Model[str | None]):
-    """One key: `put` (value), `add` (value, if there is none), `remove`, `get`. An entry may make room at any time."""
+    """A model of one cache key, whose entry may be evicted at any time.
+
+    The operations are `put`, `add` (which puts only if the key is absent), `remove` and `get`.
+    """
 
     def initial(self) -> str | None:
         return None
@@ -48,7 +53,7 @@ class CacheModel(Model[str | None]):
 
 
 class CacheWork(Work):
-    """Every client writes, uses and reads a few keys, for which there is not enough room."""
+    """A workload in which every client writes, touches and reads more keys than the cache can hold."""
 
     path = "cache"
 
@@ -87,7 +92,7 @@ class CacheWork(Work):
         await self.repeat(chooser, lambda _: self.counted(act))
 
     async def conclude(self, client: Copycat) -> None:
-        """Write four entries where there is room for three, and see what becomes of a live copy."""
+        """Write four entries to a cache that holds three, and check the eviction in the cache and in a mirror."""
         if not self.is_there:
             return
         cache: DistributedCache[str, str] = await client.create(f"{self.path}/last", DistributedCache[str, str])

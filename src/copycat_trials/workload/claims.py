@@ -1,9 +1,9 @@
-"""Locks, elections and permits: two judges with different knowledge check that no more clients hold than may.
+"""Workloads for locks, elections and semaphores, with two independent checks of mutual exclusion.
 
-`judge_holders` sees what all clients were sure of: no token is granted twice, and while a client is sure that it holds,
-no client is granted a later one. `LockModel` finds an order of the recorded calls in which each grant comes after the
-end of the one before, with a higher token. In the end a new client is granted the lock, so no client that is gone has
-kept it.
+`check_mutual_exclusion` uses the clients' own observations: no fencing token is granted twice, and no later token is
+granted while a client is sure that it holds the resource. `LockModel` searches for an order of the recorded calls in
+which each grant follows the end of the previous grant, and has a higher token. At the end, a new client must be able to
+acquire the lock, which proves that no departed client still holds it.
 """
 
 import asyncio
@@ -34,18 +34,19 @@ from copycat.testing.models import LockModel, SemaphoreModel
 from copycat.testing.recorder import Caller
 from copycat_trials.workload.work import JUDGE, Check, HoldingNotes, Site, Work, judge_holders, linearizable
 
-CONCLUDE_SECONDS = 60.0  # the longest session has ended by then
+CONCLUDE_SECONDS = 60.0  # longer than any session timeout
 
 
 class ClaimWork(Work):
-    """Every client claims the one thing at this path, which is of this kind, and makes sure that it holds it.
+    """The base of workloads in which every client repeatedly acquires, uses and releases a lock-like resource.
 
     Attributes:
-        rule: the invariant's number.
-        uses: how often one uses what it holds.
-        model: of the history.
-        everything: the most that one can ask for, as `ask` has it.
-        is_shared: whether several may hold at a time.
+        resource_class: The type of the resource.
+        invariant: The invariant number with which violation messages start.
+        use_counts: The values from which the number of uses of each grant is drawn.
+        model: The linearizability model of the resource.
+        largest_request: The request that excludes all other holders, in the format of `choose_request`.
+        is_shared: Whether several clients may hold the resource at once.
     """
 
     kind: ClassVar[type[Claimant]]
@@ -60,21 +61,21 @@ class ClaimWork(Work):
         self.holding = HoldingNotes(site.recorder, self.path)
 
     def ask(self, chooser: Random) -> Any:
-        """Choose what to ask for, as it is recorded; None where there is nothing to choose."""
+        """Choose the argument of the next acquisition, or return None if the resource takes no argument."""
         return self.everything
 
     def share(self, ask: Any) -> tuple[int, int]:
-        """Say how much that is, and of how much."""
+        """Return the number of permits that a request takes, and the total number of permits."""
         return 1, 1
 
     def scope(self, claimant: Any, timeout: float, ask: Any) -> HeldScope[Any]:
-        """Make a scope in which this handle holds it."""
+        """Return a context manager that acquires and holds the resource."""
         raise NotImplementedError
 
     async def use(self, name: str, client: Copycat, chooser: Random) -> None:
         handle = self.each_era(client, self.path, self.kind)
         if await handle() is None:
-            return  # some member never came to know the type
+            return  # a member never supported this resource type
         caller, loss = self.recorder.caller(), self.recorder.caller()
 
         async def act() -> None:
@@ -83,7 +84,11 @@ class ClaimWork(Work):
         await self.repeat(chooser, lambda _: self.counted(act))
 
     async def act(self, name: str, claimant: Any, chooser: Random, caller: Caller, loss: Caller) -> None:
-        """Claim and hold once. `loss` has an operation open while the hold may end by itself."""
+        """Acquire, use and release the resource once.
+
+        Args:
+            loss: Records a "lost" operation, which stays open for as long as the grant could end by itself.
+        """
         record = partial(caller.record, resource=claimant.path)
         try:
             async with AsyncExitStack() as scopes:
@@ -94,7 +99,7 @@ class ClaimWork(Work):
                 was_held = False
                 try:
                     await self.hold(name, claimant, grant, ask, chooser)
-                    if chooser.random() < 0.5:  # rather than leave it to the scope, which does not say what came of it
+                    if chooser.random() < 0.5:  # release explicitly, because the context manager reports no result
                         give_back = partial(claimant.release, grant)
                         was_held = await record("unlock", give_back, value=grant.token)
                 finally:
@@ -106,7 +111,7 @@ class ClaimWork(Work):
             pass
 
     async def hold(self, name: str, claimant: Any, grant: Grant, ask: Any, chooser: Random) -> None:
-        """Make sure again and again that it is held, for as long as one likes, or until the loss."""
+        """Verify and record a random number of times that the grant is still held. Raise if it has been lost."""
         share, limit = self.share(ask)
         use = partial(self.holding.use, name, grant, thing=claimant.path, share=share, limit=limit)
         self.holding.grant(name, grant.token, thing=claimant.path)
@@ -117,7 +122,7 @@ class ClaimWork(Work):
         use()
 
     async def conclude(self, client: Copycat) -> None:
-        """20: a client that is gone holds nothing."""
+        """Acquire each era's resource, to check that no departed client still holds it (invariant 20)."""
         for path in self.paths(self.path):
             scope = self.scope(await client.create(path, self.kind), CONCLUDE_SECONDS, self.everything)
             async with AsyncExitStack() as scopes:
@@ -132,7 +137,7 @@ class ClaimWork(Work):
 
 
 class LockWork(ClaimWork):
-    """Every client wants the lock."""
+    """A workload in which all clients compete for one lock."""
 
     path = "lock"
     kind = DistributedLock
@@ -144,7 +149,7 @@ class LockWork(ClaimWork):
 
 
 class ElectionWork(ClaimWork):
-    """Every client stands, and leads for a while, in a scope or by a listener."""
+    """A workload in which every client campaigns in a leader election, through a context manager or a listener."""
 
     path = "election"
     kind = DistributedLeaderElection
@@ -161,7 +166,7 @@ class ElectionWork(ClaimWork):
             await super().act(name, claimant, chooser, caller, loss)
 
     async def _listen(self, name: str, election: DistributedLeaderElection, seconds: float) -> None:
-        leading = 0  # in this epoch
+        leading = 0  # the epoch in which this client leads, or 0
 
         def won(epoch: int) -> None:
             nonlocal leading
@@ -189,7 +194,7 @@ Ask = tuple[int, int]  # permits, and their limit
 
 
 class PermitWork(ClaimWork):
-    """Every client wants some of the permits."""
+    """A workload in which every client acquires a random number of a semaphore's permits."""
 
     path = "permits"
     kind: ClassVar[type[Claimant]] = DistributedSemaphore
@@ -220,7 +225,7 @@ class PermitWork(ClaimWork):
 
 
 class ReadWriteWork(PermitWork):
-    """Every client reads, or now and then writes."""
+    """A workload in which every client acquires a read-write lock, usually for reading."""
 
     path = "rules"
     kind = DistributedReadWriteLock
@@ -235,13 +240,13 @@ class ReadWriteWork(PermitWork):
         return scope
 
 
-# -- a lock for each of some things ------------------------------------------------------------------------------------
+# -- keyed locks -------------------------------------------------------------------------------------------------------
 
 ACCOUNTS: Final = ("ann", "bob", "cid")
 
 
 class LocksWork(Work):
-    """Every client moves something from one account to another, or looks at one."""
+    """A workload in which every client locks one or two accounts at a time, using DistributedLocks."""
 
     path = "accounts"
 
@@ -276,7 +281,7 @@ class LocksWork(Work):
             await asyncio.sleep(chooser.uniform(0, 0.5))
 
     async def conclude(self, client: Copycat) -> None:
-        """20: a client that is gone holds nothing."""
+        """Lock all accounts, to check that no departed client still holds one (invariant 20)."""
         if self.is_there:
             locks: DistributedLocks[str] = await client.create(self.path, DistributedLocks[str])
             async with hold_all(*map(locks.hold, ACCOUNTS), timeout=CONCLUDE_SECONDS) as held:

@@ -1,5 +1,6 @@
-"""A counter, and a number in a map, checked by linearizability: each addition counts once, and a client that waits for
-a number gets one that was there.
+"""A linearizability workload for a counter, and for a number in a map.
+
+Each addition must count exactly once, and `wait_for` must return a value that the counter really had.
 """
 
 from collections.abc import Iterator
@@ -15,11 +16,11 @@ from copycat_trials.workload.work import CALL_SECONDS, EXACT, Check, Work, linea
 
 MAP_PATH = "numbers"
 KEY = "visits"
-PATIENCE_SECONDS = 2.0  # with a number that others may bring, for there may be no others
+PATIENCE_SECONDS = 2.0  # short, because no other client may be left to change the counter
 
 
 class CounterWork(Work):
-    """Every client counts up and down, looks, and waits for numbers that will come."""
+    """A workload in which every client adds to a counter, reads it, and waits for it to reach certain values."""
 
     path = "count"
 
@@ -31,7 +32,7 @@ class CounterWork(Work):
         caller, other = self.recorder.caller(self.path), self.recorder.caller(MAP_PATH)
 
         steps = ["add", "add", "get_and_add", "get", "set", "wait", "read a key"]
-        if hasattr(numbers, "add"):  # a client of an earlier release has maps without it
+        if hasattr(numbers, "add"):  # maps in earlier releases lack `add`
             steps.append("add to a key")
 
         async def act() -> None:

@@ -1,7 +1,8 @@
-"""A store for etcd's clients: all of them write, read and follow it, and see its revisions in one order.
+"""A workload in which all clients write, read and watch the etcd-compatible store.
 
-Each answer names its revision, so at most one order fits the recorded calls: `EtcdModel`. Each follower sees every
-change once, in that order. A lease lasts as long as promised, and its keys end with it.
+Each response includes its revision, so at most one order fits the recorded calls, which `EtcdModel` checks. Each
+watcher must see every change once, in that order. A lease must last as long as promised, and its keys must be deleted
+when it ends.
 """
 
 import asyncio
@@ -45,23 +46,23 @@ from copycat_trials.workload.work import (
 CHANGE = "change"
 LEFT = "left"
 KEYS = 4
-LAST = b"the last"  # key, of the last change that anybody waits for
+LAST = b"the last"  # the key of the final change, which all watchers wait for
 LEASE_SECONDS = 3
-KEPT = 5_000  # revisions: more than anybody misses
+KEPT = 5_000  # more than any watcher falls behind
 ALL = RangeRequest(EVERYTHING, EVERYTHING)
 
 Change = tuple[str, str | None, str | None]
-"""A key, and its record before and after, in words; None: there was none."""
+"""A key, and the `repr` of its record before and after a change. None means that there was no record."""
 
 
 class EtcdWork(Work):
-    """Every client uses the same few keys, now and then with a lease."""
+    """A workload in which every client reads and writes the same few etcd keys, sometimes with a lease."""
 
     path = "etcd"
 
     def __init__(self, site: Site) -> None:
         super().__init__(site)
-        self._latest: dict[str, KeyEvent] = {}  # that each client has seen
+        self._latest: dict[str, KeyEvent] = {}
         self._leases = 0
         self._is_last_written = False
 
@@ -97,8 +98,8 @@ class EtcdWork(Work):
         await self.repeat(chooser, lambda _: self.counted(act))
 
     async def _keep(self, store: EtcdStore) -> None:
-        """Say how much of the past is kept, as members do when they start."""
-        with suppress(CopycatError, TimeoutError):  # a member of an earlier release does not know this
+        """Set how many revisions the store retains, as members do when they start."""
+        with suppress(CopycatError, TimeoutError):  # earlier releases do not support this
             await store.keep(KEPT, timeout=CALL_SECONDS)
 
     async def _read(self, store: EtcdStore, caller: Caller, chooser: Random) -> RangeResponse:
@@ -111,7 +112,11 @@ class EtcdWork(Work):
     async def _write(
         self, store: EtcdStore, caller: Caller, key: bytes, value: str, lease: int, put_at: int | None = None
     ) -> bool:
-        """Write a key; and only if it is as it was put at this revision. Returns whether it was written."""
+        """Write a key, and return whether it was written.
+
+        Args:
+            put_at: If given, the key is written only if this is its modification revision.
+        """
         compare = () if put_at is None else (Compare(key, CompareTarget.MOD, wanted=put_at),)
         request = TxnRequest(compare, (PutRequest(key, value.encode(), lease),))
         answer = await caller.record(
@@ -124,7 +129,7 @@ class EtcdWork(Work):
         return answer.succeeded
 
     async def _hold(self, store: EtcdStore, caller: Caller, key: bytes, value: str, chooser: Random) -> None:
-        """Have a key go with a lease, as who leads does: so long as the lease lives, no other client has it."""
+        """Create a key with a lease, as an etcd election does, and check that the lease does not expire early."""
         self._leases += 1
         lease = self._leases
         end = self.recorder.caller(self.path)
@@ -146,12 +151,11 @@ class EtcdWork(Work):
             end.info("it ends by itself")
 
     def _end_of_a_lease(self) -> float:
-        """Return until when a lease lasts that begins now, or later; by a clock that is right, while those of members
-        drift."""
+        """Return the earliest true time at which a lease that starts now may expire, allowing for clock drift."""
         return self.ground.now + LEASE_SECONDS * EXPIRY_SHARE_MIN
 
     async def _follow(self, name: str, store: EtcdStore) -> None:
-        """Begin again where one was, whatever happens."""
+        """Record every change to the store until the final key, resuming from the last revision after errors."""
         latest: KeyEvent | None = None
         while True:
             try:
@@ -169,7 +173,7 @@ class EtcdWork(Work):
                 await asyncio.sleep(RETRY_SECONDS)
 
     async def conclude(self, client: Copycat) -> None:
-        """All that had a lease are gone: so are the keys that went with it."""
+        """Wait for all leases to expire, check that their keys were deleted, and write the final key."""
         if not self.is_there:
             return
         store: EtcdStore = await client.create(self.path, EtcdStore)
@@ -188,7 +192,7 @@ class EtcdWork(Work):
         self._is_last_written = True
 
     def is_settled(self) -> bool:
-        """Whether every client that follows has seen the last change, or is dead."""
+        """Return whether every live watcher has seen the final change."""
         return not self._is_last_written or all(
             latest.kv.key == LAST or self.ground.is_dead(name) for name, latest in self._latest.items()
         )

@@ -20,13 +20,16 @@ BACKLOGS = (8, 24)
 TTL_SECONDS = 0.2
 FRESH_ITEMS = 2
 TAKES = 2 * FRESH_ITEMS
-"""Clients take more than they put. An item that was left over would be found before any claim reaches a backlog."""
+"""The number of items that a client takes in each round, which is more than the lasting items that it puts.
 
-SETTLE_SECONDS = 2.0  # for the log time to pass the last time to live
+Otherwise a take would find a leftover item before it reached an expired backlog.
+"""
+
+SETTLE_SECONDS = 2.0  # lets log time pass the last expiry
 
 
 class ExpiryWork(Work):
-    """Every client adds a backlog that expires at once, and a few items that never expire, and then takes items."""
+    """A workload in which every client queues many short-lived items and a few lasting items, and then takes items."""
 
     path = "expiring/jobs"
 

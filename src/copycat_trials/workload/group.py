@@ -1,8 +1,8 @@
-"""A group: all clients join it, under names of their own or one that several want.
+"""A workload in which all clients join a group, under their own names or under one contested name.
 
-All members see the same team at the same version. `GroupModel` finds an order of the recorded calls in which no client
-is there before joining or after leaving. A member that stays is there again after each lost session. In the end all
-have left, and the group is empty.
+All members must see the same team at the same version. `GroupModel` searches for an order of the recorded calls in
+which no client is listed before it joins or after it leaves. A member that stays must reappear after each lost session.
+At the end, all clients have left, and the group must be empty.
 """
 
 import asyncio
@@ -30,12 +30,12 @@ from copycat_trials.workload.work import (
 )
 
 SEEN = "seen"
-WANTED = "the one"  # name of a member, for the last that joins
-CONCLUDE_SECONDS = 60.0  # the longest session has ended by then
+WANTED = "the one"  # belongs to whichever client joined under it last
+CONCLUDE_SECONDS = 60.0  # longer than any session timeout
 
 
 class GroupWork(Work):
-    """Every client joins, looks who is there, and leaves."""
+    """A workload in which every client repeatedly joins a group, lists its members, and leaves."""
 
     path = "team"
 
@@ -57,7 +57,7 @@ class GroupWork(Work):
                     scope = scopes.pop_all()
                 await leaver.record("leave", partial(self._leave, scope, client), value=said)
             except MembershipLostError:
-                pass  # another has joined under this name
+                pass  # another client has joined under this name
 
         await self.repeat(chooser, lambda _: self.counted(act))
 
@@ -70,13 +70,12 @@ class GroupWork(Work):
         await team.wait_for(lambda team: team.name in team)
 
     async def _leave(self, scope: AsyncExitStack, client: Copycat) -> None:
-        """Leave, and make sure of it: what a client calls takes effect in its order, and this ends with another
-        call."""
+        """Leave the group, and await a further command, which proves that the leave was applied before it."""
         await scope.aclose()
         await client.delete("nothing", timeout=CALL_SECONDS)
 
     async def conclude(self, client: Copycat) -> None:
-        """20: a client that is gone is in no team."""
+        """Check that the group becomes empty after all clients have left or died (invariant 20)."""
         group: DistributedGroup[str] = await client.create(self.path, DistributedGroup[str])
         end = self.ground.now + CONCLUDE_SECONDS
         while members := await group.members():

@@ -1,8 +1,8 @@
-"""Writes guarded by a lock: once another client holds it, none of the former holder's is applied, however late it
-arrives.
+"""A workload for writes that are guarded by a lock's fencing token.
 
-The holder appends its token to a ledger, and continues for a while after it has lost the lock. So the tokens in the
-ledger, in the order of the log, must never fall.
+Once another client holds the lock, no write of the former holder may be applied, however late it arrives. Each holder
+appends its token to a ledger, and keeps doing so for a while after releasing the lock. The tokens in the ledger must
+therefore never decrease.
 """
 
 import asyncio
@@ -19,18 +19,18 @@ from copycat_trials.workload.work import Check, Site, Work, checked
 
 LOCK = "guards/lock"
 HOLD_SECONDS, LATE_SECONDS = 0.6, 0.6
-"""At most; so long a client holds the lock, and writes without it."""
+"""The longest time for which a client holds the lock, and for which it keeps writing after the release."""
 BURSTS = (1, 2, 5)
 
 
 class GuardsWork(Work):
-    """Every client wants the lock, and writes with its token until after it was lost."""
+    """A workload in which every client acquires a lock, and keeps writing with its token after releasing it."""
 
     path = "guards/ledger"
 
     def __init__(self, site: Site) -> None:
         super().__init__(site)
-        self._count = 0  # of entries, with those that were refused
+        self._count = 0  # including refused entries
 
     async def use(self, name: str, client: Copycat, chooser: Random) -> None:
         lock: DistributedLock = await self.create(client, LOCK, DistributedLock)
@@ -44,7 +44,7 @@ class GuardsWork(Work):
             try:
                 await self.counted(guarded)
             except CopycatError:
-                pass  # what it means was recorded
+                pass  # the outcome is already in the history
 
         async def write(token: int, seconds: float) -> None:
             end = self.ground.now + seconds
@@ -58,7 +58,7 @@ class GuardsWork(Work):
             late = write(token, chooser.uniform(0, LATE_SECONDS))
             try:
                 released = lock.unlock(token)
-            except (LockLostError, NotHeldError):  # which is as good
+            except (LockLostError, NotHeldError):  # losing the lock serves as well as releasing it
                 await late
             else:
                 await asyncio.gather(released, late, return_exceptions=True)

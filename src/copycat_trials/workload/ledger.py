@@ -1,7 +1,8 @@
-"""A ledger, to which clients append tokens, several at a time.
+"""A workload on an append-only ledger, to which clients concurrently append unique tokens.
 
-Each acknowledged token is at the place that the answer named. No token is there twice, and none that was refused. The
-tokens of each client are in the order of its calls. A listener gets each entry once, in order and without a gap.
+Each acknowledged token must be at the position that its response named. No token may appear twice, and no refused token
+may appear at all. Each client's tokens must be in call order. A listener must receive each entry once, in order and
+without gaps.
 """
 
 import asyncio
@@ -25,14 +26,14 @@ LISTEN = 3
 LOOK = 4
 INDICES = 5
 ENTRY = 1
-LAST = "last"  # the entry after which nothing comes
+LAST = "last"
 
 
 class LedgerMachine(StateMachine, name="copycat.testing.ledger", version=1):
-    """Text, in the order in which it was appended."""
+    """The state machine of a ledger, which is an append-only list of strings."""
 
     entries: list[str]
-    indices: list[int]  # of the log, at which each was appended
+    indices: list[int]  # the log index of each entry
     _listeners: dict[int, int]  # session -> instance
 
     def __init__(self) -> None:
@@ -70,7 +71,7 @@ class LedgerMachine(StateMachine, name="copycat.testing.ledger", version=1):
 
 @dataclass(frozen=True, slots=True)
 class Look:
-    """A ledger at one index of the log: how many entries there were, and which was the last."""
+    """The number of entries and the last entry of a ledger at one log index."""
 
     index: int = 0
     count: int = 0
@@ -78,42 +79,45 @@ class Look:
 
 
 class Ledger(Resource, machine=LedgerMachine):
-    """The handle on a ledger. See `LedgerListener` for its events."""
+    """The client handle of a ledger. See `LedgerListener` for its events."""
 
     def append(self, token: str, *, timeout: Timeout = ...) -> Future[int]:
-        """Append a token; the result is its position."""
+        """Append a token, and return its position."""
         return self.command(APPEND, token, timeout=timeout, what="append")
 
     def read(self) -> Future[list[str]]:
-        """Read all of it."""
+        """Return all entries."""
         return self.query(READ, what="read")
 
     def look(self, *, consistency: ConsistencyLevel, timeout: Timeout = ...) -> Future[Look]:
-        """Ask where it stands, which is shorter than all of it."""
+        """Return the ledger's length and last entry, with the log index at which they were read."""
         return self.query(
             LOOK, consistency=consistency, timeout=timeout, decode=lambda answer: Look(*answer), what="look"
         )
 
     def indices(self) -> Future[list[int]]:
-        """Read the index of the log at which each entry was appended."""
+        """Return the log index at which each entry was appended."""
         return self.query(INDICES, what="indices")
 
 
 class LedgerListener:
-    """A client's listener on a ledger: in the history each session listens as a process of its own."""
+    """Records the ledger events that one client receives. Each session is a separate process in the history."""
 
     def __init__(self, work: Work, name: str, ledger: Ledger) -> None:
         self._work = work
         self._name = name
         self._ledger = ledger
-        self._latest: int | None = None  # position, of what was heard in this session
+        self._latest: int | None = None  # of the last entry received in this session
         self.hears = False
         self.has_heard_last = False
         ledger.on_event(ENTRY, self._heard)
         ledger.session.on_recovery(self._end)
 
     async def listen(self) -> None:
-        """Get every entry from now on, in this session; no error: `hears` says whether it does."""
+        """Subscribe to new entries in the current session, unless already subscribed.
+
+        A failure is not raised, and leaves `is_listening` false.
+        """
         if self.hears:
             return
         self.hears = True
@@ -139,14 +143,14 @@ class LedgerListener:
             self._work.hearings[self._name].close()
 
     def expect(self, count: int, what: str) -> None:
-        """Check that each of so many entries was heard, for they are in an answer, and events come before that."""
+        """Report a violation if a response reflects `count` entries whose events have not all arrived before it."""
         latest = self._latest if self.hears and not self._ledger.session.is_lost else None
         if latest is not None and latest + 1 < count:
             self._work.report(f"14: {self._name} {what} before it heard of {latest + 1}")
 
 
 class Appender:
-    """A client that appends tokens of its own to a ledger, and records that."""
+    """Appends one client's unique tokens to a ledger, and records the operations."""
 
     def __init__(self, work: Work, name: str, ledger: Ledger) -> None:
         self._work = work
@@ -156,7 +160,7 @@ class Appender:
         self.listener = LedgerListener(work, name, ledger)
 
     async def append(self) -> None:
-        """Append another token, whatever becomes of it."""
+        """Append the next token, and record the outcome instead of raising an error."""
         token = f"{self._name}-{self._count}"
         self._count += 1
         append = partial(self._ledger.append, token)
@@ -169,7 +173,7 @@ class Appender:
 
 
 class LedgerWork(Work):
-    """Every client appends to the one ledger, and listens."""
+    """A workload in which every client appends to a shared ledger, and listens for its new entries."""
 
     path = "ledger"
 
@@ -187,7 +191,7 @@ class LedgerWork(Work):
         await self.repeat(chooser, act, bursts=(1, 1, 2, 5, 20))
 
     async def open(self, name: str, client: Copycat) -> Appender:
-        """Open the ledger, to which this client is going to append."""
+        """Open the ledger for the named client, and return the client's Appender."""
         appender = self._appenders[name] = Appender(self, name, await self.create(client, self.path, Ledger))
         return appender
 
@@ -200,7 +204,7 @@ class LedgerWork(Work):
         await self.recorder.caller(self.path).record("read", ledger.read)
 
     def is_settled(self) -> bool:
-        """Whether every client that listens has heard the last entry, or is dead."""
+        """Return whether every live, listening client has received the final entry."""
         return all(
             appender.listener.has_heard_last or not appender.listener.hears or self.ground.is_dead(name)
             for name, appender in self._appenders.items()
@@ -212,19 +216,22 @@ class LedgerWork(Work):
         yield judge_events(history, cls.path)
 
 
-# -- the judge ---------------------------------------------------------------------------------------------------------
+# -- the checkers ------------------------------------------------------------------------------------------------------
 
 Append = tuple[Event, Event | None]
-"""The invocation, and the end if there is one."""
+"""The invocation event of an append, and its completion event if there is one."""
 
 
 def client_of(token: Hashable) -> str:
-    """The client that appended a token."""
+    """Return the name of the client that appended `token`."""
     return str(token).rpartition("-")[0]
 
 
 def judge_entries(history: History, path: str, client_of: Callable[[Hashable], str] = client_of) -> Check:
-    """The check that a ledger has each acknowledged entry once, in order, at its place, and none that was refused."""
+    """Check that the ledger has each acknowledged entry once, at its reported position, and no refused entry.
+
+    Each client's entries must also be in call order.
+    """
     ledger = of_kind(history, path)
     entries = entries_of(ledger)
     appends = list(appends_of(ledger))
@@ -235,13 +242,13 @@ def judge_entries(history: History, path: str, client_of: Callable[[Hashable], s
 
 
 def entries_of(history: History) -> Sequence[Hashable] | None:
-    """The entries as they were last read; None: they never were."""
+    """Return the entries from the last full read of the ledger, or None if the history has no such read."""
     found = [event.value for event in history.events if event.f == "read" and event.type == OK]
     return found[-1] if found else None
 
 
 def appends_of(history: History) -> Iterator[Append]:
-    """Each append, in the order of the calls."""
+    """Return the (invocation, completion) of each append, in order of invocation."""
     found: list[list[Event]] = []
     begun: dict[int | str, list[Event]] = {}
     for event in history.events:
@@ -263,7 +270,7 @@ def _entries(
     yield from (f"10: {token} is there, and it was never appended" for token in entries if token not in known)
     place = {token: position for position, token in enumerate(entries)}
     last: dict[str, int] = {}  # by client: the position of its latest entry
-    answered = -1  # the last position that was answered before the call at hand
+    answered = -1  # the highest position acknowledged before the current append was invoked
     ends = sorted((end for _, end in appends if end is not None and end.type == OK), key=lambda end: end.time)
     waiting = iter(ends)
     following = next(waiting, None)
@@ -288,7 +295,7 @@ def _entries(
 
 
 def judge_events(history: History, path: str) -> Check:
-    """The check that each process hears each entry from where it began to listen, until it closes or is cut short."""
+    """Check that each listener received every entry, in order, from its subscription until it was closed or failed."""
     ledger = of_kind(history, path)
     heard = sum(event.f == "receive" and event.type == OK for event in ledger.events)
     breaches = [*breaches_seen(history, path), *_hearing(entries_of(ledger) or (), ledger)]
@@ -296,7 +303,7 @@ def judge_events(history: History, path: str) -> Check:
 
 
 def _hearing(entries: Sequence[Hashable], history: History) -> Iterator[str]:
-    first: dict[int | str, int] = {}  # where each began, by its first entry
+    first: dict[int | str, int] = {}  # the position at which each process started listening
     heard: dict[int | str, list[tuple[int, Hashable]]] = {}
     excused: set[int | str] = set()
     for event in history.events:
@@ -320,17 +327,17 @@ def _hearing(entries: Sequence[Hashable], history: History) -> Iterator[str]:
             yield f"16: process {process} heard nothing from {expected} on, of {len(entries)} entries"
 
 
-# -- all at once -------------------------------------------------------------------------------------------------------
+# -- bursts ------------------------------------------------------------------------------------------------------------
 
-CALLERS = 3  # of each client, one call after another
+CALLERS = 3
 CALLS = 12
-BREATH_SECONDS = 0.01  # between two, so that it lasts a while
+BREATH_SECONDS = 0.01  # between calls, so that the burst lasts a while
 
 
 class RushWork(LedgerWork):
-    """Every client waits for the ground's `rush`, and then appends as soon as it is answered.
+    """A workload in which every client sends a rapid burst of appends whenever the `rush` event is set.
 
-    Whatever happens to a cluster within that moment happens among commands that are on their way.
+    A fault can set the event to make sure that commands are in flight when the fault strikes.
     """
 
     path = "rush"
@@ -350,7 +357,7 @@ class RushWork(LedgerWork):
                 await asyncio.sleep(BREATH_SECONDS)
 
     async def say_last(self, client: Copycat) -> None:
-        """Say nothing: no client listens."""
+        """Do nothing, because this workload has no listeners."""
 
     async def conclude(self, client: Copycat) -> None:
         if self._appenders:

@@ -1,4 +1,4 @@
-"""A map, checked by linearizability: `copycat.testing.linearizability`."""
+"""A workload that checks a map with `copycat.testing.linearizability`."""
 
 from collections.abc import Iterator
 from functools import partial
@@ -11,12 +11,12 @@ from copycat.testing.models import MapModel
 from copycat.testing.recorder import Caller
 from copycat_trials.workload.work import CALL_SECONDS, EXACT, Check, Work, linearizable
 
-KEYS = 4  # in an era
+KEYS = 4
 BURSTS = (1, 1, 1, 2, 4)
 
 
 class MapWork(Work):
-    """Every client writes and reads the same few keys, some calls in one turn."""
+    """A workload in which every client reads and writes the same few keys of a map, sometimes in bursts."""
 
     path = "map"
 

@@ -1,4 +1,4 @@
-"""A set of those who are there: the living return after each lost session, and no dead one is in it for long."""
+"""A presence workload: live clients' ephemeral set entries must be restored, and dead clients' entries removed."""
 
 import asyncio
 from collections.abc import Iterator
@@ -14,12 +14,12 @@ from copycat.testing.simulator.cluster import SimulatedCluster
 from copycat_trials.workload.work import CALL_SECONDS, Check, Site, Work, breaches_seen, checked, notes
 
 THERE = "there"
-SLEEP_SHARE, SLEEP_SECONDS_MAX = 0.1, 10.0  # of steps; sessions last 1 to 5 s
-PATIENCE_SECONDS = 30  # with sessions that begin or end just now
+SLEEP_SHARE, SLEEP_SECONDS_MAX = 0.1, 10.0  # sessions time out after 1 to 5 s
+PATIENCE_SECONDS = 30  # allows for sessions that are just starting or expiring
 
 
 class PresenceWork(Work):
-    """Every client says once that it is there, looks around, and sleeps now and then for longer than its session."""
+    """A workload in which every client adds itself to a set, and is sometimes suspended until its session expires."""
 
     path = "presence"
 
@@ -34,7 +34,7 @@ class PresenceWork(Work):
         online: DistributedSet[str] = await self.create(client, self.path, DistributedSet[str])
         machine = DistributedSet.machine_class()
         while self.cluster.invariants.levels.get(machine.type_name, 1) < machine.latest_version:
-            if self.site.is_over:  # members that came late keep levels from rising, and then none returns
+            if self.site.is_over:  # the feature level never rose, so entries would not be restored
                 return
             await asyncio.sleep(self.site.pace)
         await self.insist(partial(online.add, name, mode=PersistenceMode.EPHEMERAL))
@@ -48,7 +48,7 @@ class PresenceWork(Work):
         await self.repeat(chooser, act)
 
     async def conclude(self, client: Copycat) -> None:
-        if self.cluster.invariants.are_mixed:  # members of an earlier release do not bring anybody back
+        if self.cluster.invariants.are_mixed:  # earlier releases do not restore ephemeral entries
             return
         online: DistributedSet[str] = await client.create(self.path, DistributedSet[str])
         there = set[str]()

@@ -1,9 +1,10 @@
-"""A queue: each item is done once, by one worker at a time, and none is lost.
+"""A queue workload: each item must be completed once, be held by one worker at a time, and never be lost.
 
-`judge_holders` sees which clients were sure to have an item. `QueueModel` finds an order of the recorded calls in which
-each item waits, is held, and comes back or is done. In the end, every item that is not done is there.
+`check_mutual_exclusion` compares the periods in which clients were sure to hold an item. `QueueModel` searches for an
+order of the recorded calls in which each item is queued, taken, and then requeued or completed. At the end, every
+uncompleted item must still be in the queue.
 
-Some items are done by transactions, which also count them and put new ones.
+Some items are completed by transactions, which also count them and put follow-up items.
 """
 
 import asyncio
@@ -36,12 +37,13 @@ EFFECTS = "jobs/effects"
 COUNTED = "counted"
 LEFT = "left"
 ATTEMPTS = 3
-HANDED_ON_SHARE, LATE_SHARE = 0.4, 0.15  # of items that were taken; late: when they were given back
-CONCLUDE_SECONDS = 60.0  # the longest session has ended by then
+# The fractions of taken items that a transaction completes, and that it tries to complete after their release.
+HANDED_ON_SHARE, LATE_SHARE = 0.4, 0.15
+CONCLUDE_SECONDS = 60.0  # longer than any session timeout
 
 
 class QueueWork(Work):
-    """Every client puts items, and does those of others."""
+    """A workload in which every client puts items into a shared queue, and takes and processes items."""
 
     path = "jobs"
 
@@ -58,7 +60,7 @@ class QueueWork(Work):
         number = 0
 
         async def hand_on(job: HeldItem[str]) -> None:
-            """Have it done together with what comes of it."""
+            """Complete `job`, count it, and put its follow-up items, all in one transaction."""
             items = [f"{job.item}{mark}" for mark in chooser.choice(("a", "ab"))]
 
             async def run(t: Transaction) -> None:
@@ -92,7 +94,11 @@ class QueueWork(Work):
         loss: Caller,
         hand_on: Callable[[HeldItem[str]], Awaitable[None]],
     ) -> None:
-        """Take an item, and do it or not. `loss` has an operation open while it may come back by itself."""
+        """Take one item, and complete or requeue it.
+
+        Args:
+            loss: Records a "lost" operation, which stays open for as long as the item could be requeued automatically.
+        """
         lease = chooser.choice((None, None, 1.0))
         patience = chooser.uniform(0.5, 5)
         try:
@@ -116,7 +122,7 @@ class QueueWork(Work):
                     else:
                         loss.info("it may have ended")
             if is_late:
-                await hand_on(job)  # which must be refused: it is another's, or free
+                await hand_on(job)  # must be refused, because this client no longer holds the item
         except LostError:
             pass
 
@@ -136,13 +142,16 @@ class QueueWork(Work):
             delay = chooser.choice((0, 0, 1.5))
             counts = chooser.random() < 0.5
             back: Callable[[], Awaitable[bool]] = partial(finish, job, has_failed=True)
-            if hasattr(queue, "put_back"):  # which clients of 0.2.0 have not
+            if hasattr(queue, "put_back"):  # clients of 0.2.0 lack it
                 back = partial(queue.put_back, job, delay=delay, counts=counts)
             return await caller.record("back", back, value=job.token)
         return await caller.record("done", partial(finish, job, has_failed=False), value=job.token)
 
     async def conclude(self, client: Copycat) -> None:
-        """Clients that are gone hold nothing: so all that is left can be taken, or lies aside."""
+        """Record the counts, and drain the queue and its dead-lettered items.
+
+        Departed clients must hold no items, so every uncompleted item is either available or dead-lettered.
+        """
         if not self.is_there:
             return
         queue: DistributedQueue[str] = await client.create(self.path, DistributedQueue[str])
@@ -181,7 +190,7 @@ class QueueWork(Work):
 
 
 def _items_of(history: History, *names: str, is_certain: bool) -> set[str]:
-    """The items that operations of these names took away, for certain or perhaps."""
+    """Return the items that the named operations removed, either certainly or, unless `is_certain`, possibly."""
     operations = history.operations()
     items = {each.result[0]: each.result[1] for each in operations if each.f == "take" and each.result is not UNSTATED}
     return {
@@ -192,7 +201,7 @@ def _items_of(history: History, *names: str, is_certain: bool) -> set[str]:
 
 
 def missing_items(history: History) -> set[str]:
-    """The items that were put for certain, and certainly not done."""
+    """Return the items that were certainly put and certainly not completed."""
     certain = [each for each in history.operations() if each.ended is not None]
     put = {each.argument for each in certain if each.f == "put"}
     put |= {item for each in certain if each.f == "hand_on" for item in each.argument[1]}

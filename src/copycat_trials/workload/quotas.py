@@ -1,4 +1,4 @@
-"""Teams with quotas: one wants more than its quota and never gets it; one stays within it and is never refused."""
+"""Quota workloads: one must never exceed its entry quota, and one within its byte quota must never be refused."""
 
 from collections.abc import Iterator
 from functools import partial
@@ -18,14 +18,17 @@ PUT_REFUSED = "put refused"
 REMOVAL_REFUSED = "removal refused"
 
 TRIES = 3
-"""One may fail with what was called beside it, if a connection was lost and all was sent again."""
+"""The number of refusals after which a write counts as wrongly refused.
+
+A single attempt can be refused together with other calls, if they were resent as one batch after a lost connection.
+"""
 
 PUT_SHARE = 0.7
-"""Of what a client does here is to write some keys; else it removes one, and counts them."""
+"""The probability that a client writes some keys, instead of removing a key and reading the map's size."""
 
 
 class QuotasWork(Work):
-    """Every client writes to one map, which may have few entries."""
+    """A workload in which every client tries to write more keys to a map than its entry quota allows."""
 
     path = "limited"
 
@@ -39,7 +42,7 @@ class QuotasWork(Work):
             try:
                 await client.access.set_quota(path=self.path, entries=ENTRIES_MAX)
                 break
-            except CopycatError:  # perhaps always: members that came late keep levels from rising
+            except CopycatError:  # may never succeed, if late members keep the feature level down
                 await self.rest(RETRY_SECONDS)
         else:
             return
@@ -47,7 +50,8 @@ class QuotasWork(Work):
 
         async def put() -> None:
             try:
-                await limited.put(chooser.choice(KEYS), 1, timeout=CALL_SECONDS)  # not counted: most are refused
+                # Not counted, because most are refused.
+                await limited.put(chooser.choice(KEYS), 1, timeout=CALL_SECONDS)
             except OverloadedError as error:
                 if BEYOND in str(error):
                     self.note(PUT_REFUSED, name)
@@ -90,19 +94,22 @@ VALUE_BYTES = 400
 SLOTS = 3
 """The number of maps, each with one entry that all clients overwrite."""
 
-USED_BYTES_MAX = BALLAST_BYTES + SLOTS * VALUE_BYTES + 500  # with what a snapshot adds to the values
+USED_BYTES_MAX = BALLAST_BYTES + SLOTS * VALUE_BYTES + 500  # including the snapshot's overhead
 
 ASK_SHARE = 0.15
-"""Clients seldom ask for the usage, because that makes the leader count before its estimate reaches the quota."""
+"""The probability that a client queries the quota usage.
+
+It is low, because a query makes the leader count the usage before its estimate reaches the quota.
+"""
 
 OVERWRITE_REFUSED = "overwrite refused"
 USED = "used"
 
 
 class ByteQuotasWork(Work):
-    """Clients overwrite a few entries, which stay well within a byte quota, and ask how much of it is used.
+    """A workload in which clients overwrite a few entries, well within a byte quota, and query the usage.
 
-    The leader's estimate soon exceeds the quota, so it counts again and again. No client may notice that.
+    The leader's estimate soon exceeds the quota, so it recounts repeatedly. No client may notice that.
     """
 
     path = "metered"
@@ -117,7 +124,7 @@ class ByteQuotasWork(Work):
             try:
                 await client.access.set_quota(path=self.path, size_bytes=BYTES_MAX)
                 break
-            except CopycatError:  # perhaps always: members that came late keep levels from rising
+            except CopycatError:  # may never succeed, if late members keep the feature level down
                 await self.rest(RETRY_SECONDS)
 
         async def overwrite() -> None:

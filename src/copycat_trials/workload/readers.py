@@ -1,8 +1,7 @@
-"""Users whose right to read comes and goes: they hear every message, or that they have missed some; and none takes a
-backup without the right to.
+"""A workload that grants and revokes the rights to read a topic and to take backups.
 
-Each client numbers its messages, and publishes one after the other. Its guest listens. In what a guest hears without
-being told of a gap, no number is missing that was acknowledged.
+Each client publishes numbered messages in sequence, and its guest user listens. A guest must receive every acknowledged
+message, or be notified of a gap. No guest may take a backup without the right to do so.
 """
 
 from collections.abc import Iterable, Iterator
@@ -27,18 +26,19 @@ from copycat_trials.workload.work import CALL_SECONDS, RETRY_SECONDS, Check, Sit
 SEEN = "seen"
 ACT = "act"
 ASKED = "asked for a backup"
-PUBLISHED, HEARD, MISSED = "published", "heard", "missed"  # what was seen
+PUBLISHED, HEARD, MISSED = "published", "heard", "missed"  # the types of message notes
 
 HIDING_SHARE, KEPT_SHARE, ASKING_SHARE = 0.5, 0.5, 0.2
-"""Of what a client does here is to hide a message from its guest; of these the guest keeps its session; and the guest
-asks for a backup."""
+"""The probabilities that a guest briefly loses its read right, keeps its session meanwhile, and requests a backup."""
 
 ASKING_SECONDS = 2.0
 
 
 class Glimpse(OsDisk):
-    """A disk on which nothing is written: the name of the backup is free when it is asked for, and taken when it
-    comes."""
+    """A fake disk that aborts a backup after the server has authorized it, so that nothing is written.
+
+    The backup's path appears to be free at the first check, and taken when the data arrives.
+    """
 
     def __init__(self) -> None:
         self.is_asked = False
@@ -54,7 +54,7 @@ BACKUP = str(Path("simulated") / "backup")
 
 
 class ReadersWork(Work):
-    """Guests listen, and do not always have the right to."""
+    """A workload in which guest users listen to topics while their read right is revoked and granted again."""
 
     path = "news"
 
@@ -69,7 +69,7 @@ class ReadersWork(Work):
         guest = f"{name}-reader"
         path = f"{self.path}/{name}"
         news: DistributedTopic[int] = await self.create(client, path, DistributedTopic[int])
-        while not cluster.releases.are_level():  # earlier ones did not tell listeners
+        while not cluster.releases.are_level():  # earlier releases do not notify listeners of gaps
             if self.site.is_over:
                 return
             await self.rest(RETRY_SECONDS)
@@ -88,7 +88,7 @@ class ReadersWork(Work):
             self.note(SEEN, [PUBLISHED, guest, number])
 
         async def hide_one() -> None:
-            """Take the right for a moment: from a session that is left for that, or from one that lives on."""
+            """Publish a message while the guest's read right is revoked, with or without ending its session."""
             is_kept = chooser.random() < KEPT_SHARE
             if is_kept:
                 await access.set_mode(Mode.OFF)
@@ -110,7 +110,7 @@ class ReadersWork(Work):
         await self.repeat(chooser, act, share=1 / 2)
 
     async def _listen(self, guest: str, client: Copycat, path: str) -> None:
-        """Listen for good, through all that is missed."""
+        """Subscribe the guest to the topic, retrying until that succeeds, and record its messages and gaps."""
         while not self.site.is_over:
             try:
                 news: DistributedTopic[int] = await client.get(path, DistributedTopic[int])
@@ -129,7 +129,7 @@ class ReadersWork(Work):
             await fetch_backup(transport, addresses, BACKUP, timeout=ASKING_SECONDS, disk=Glimpse())
         except PermissionDeniedError:
             self.note(ASKED, False)
-        except ConfigurationError:  # it comes, and its name is taken
+        except ConfigurationError:  # the server sent the backup, and the fake disk rejected it
             self.note(ASKED, True)
         except CopycatError:
             pass
@@ -150,13 +150,13 @@ class ReadersWork(Work):
 
 
 def _holes(seen: Iterable[tuple[str, str, int]]) -> Iterator[str]:
-    """Yield what guests have not heard, and were not told of.
+    """Yield a violation for each guest that missed or reordered messages without being notified of a gap.
 
     Args:
-        seen: what, by which guest, and the number, in order.
+        seen: The (note type, guest, message number) of each note, in order.
     """
     published: dict[str, set[int]] = {}
-    spans: dict[str, list[list[int]]] = {}  # by guest, what was heard between two gaps
+    spans: dict[str, list[list[int]]] = {}  # by guest: the messages received between two gaps
     for what, guest, number in seen:
         if what == PUBLISHED:
             published.setdefault(guest, set()).add(number)
@@ -172,10 +172,10 @@ def _holes(seen: Iterable[tuple[str, str, int]]) -> Iterator[str]:
 
 
 def _taken(acts: Iterable[tuple[int, str, str, list[Any]]]) -> Iterator[str]:
-    """Yield the backups that guests were given without the right.
+    """Yield a violation for each backup that a guest took without the backup right.
 
     Args:
-        acts: index, whose, what, and its arguments.
+        acts: The admin commands in the log, each as (index, user, command, arguments).
     """
     is_on = False
     may = set[str]()

@@ -1,11 +1,13 @@
-"""Reads at every consistency level, checked against the log: each sees the state at one index.
+"""A workload that checks reads at every consistency level against the log.
 
-All clients append to a ledger, and read its length together with the index. A read may be old, but never wrong: at that
-index the ledger had exactly this length. For each client the index only grows, whichever servers it asks, and a read
-includes the client's own earlier calls and the events that it got. What one member says alone may be older, and then it
-says so. A linearizable read also includes everything that
-any client had learnt before it began, from reads, too. So does a lease read, because clocks here drift no more than
-leases allow. A serializable read includes what any client had seen `staleness_seconds` before it began.
+All clients append to a ledger, and read its length together with the log index. A read may be stale, but must be
+correct: the ledger had exactly that length at that index. For each client, the index never decreases, whichever server
+responds, and a read reflects the client's own earlier writes and the events that it has received. A stale read from a
+single member may be older, but must report its age.
+
+A linearizable read also reflects everything that any client had observed before the read started, including through
+other reads. So does a lease read, because clock drift in these tests stays within the lease's bound. A serializable
+read reflects everything that any client had observed `staleness_seconds` earlier.
 """
 
 import asyncio
@@ -31,17 +33,22 @@ LEVELS = {
     ConsistencyLevel.SERIALIZABLE: "13",
 }
 BURSTS = (1, 2, 4)
-LOOKS = 0.6  # of all calls
+LOOKS = 0.6
 LOOK_SECONDS = 5.0
-UNKNOWN = -1  # the position of what was not acknowledged
+UNKNOWN = -1  # for an append that was not acknowledged
 INDICES: Final = "indices"
 STALENESS: Final = "staleness_seconds"
-"""The fact of a history that says how old a SERIALIZABLE answer may be; without it, that of the default times holds."""
+"""The history metadata key for the allowed staleness of SERIALIZABLE reads.
+
+If a history lacks this key, the staleness follows from the default timeouts.
+"""
 
 
 def staleness_seconds(config: RaftConfig) -> float:
-    """Return how old a SERIALIZABLE answer may be when its query is called: a leader without a majority steps down
-    after an election timeout, and what its followers know then is fresh for two heartbeats.
+    """Return the maximum staleness of a SERIALIZABLE read at the moment of its invocation.
+
+    A leader without a quorum steps down after one election timeout, and its followers consider their state fresh for
+    two more heartbeats.
 
     Source: protocol §3.6.
     """
@@ -49,7 +56,7 @@ def staleness_seconds(config: RaftConfig) -> float:
 
 
 class ReadsWork(Work):
-    """Every client appends and looks, several times in a turn. Who waits for an append looks nevertheless."""
+    """A workload in which every client sends bursts of appends and, independently, bursts of reads."""
 
     path = "reads"
 
@@ -98,7 +105,7 @@ class ReadsWork(Work):
 
 
 async def look_at(work: Work, name: str, ledger: Ledger, level: ConsistencyLevel) -> Look:
-    """Look at the ledger as the client of this name, and record that."""
+    """Read the ledger's summary at the consistency `level`, and record the read for the client `name`."""
     return await work.recorder.caller(work.path).record(
         "look",
         partial(ledger.look, consistency=level, timeout=LOOK_SECONDS),
@@ -108,7 +115,7 @@ async def look_at(work: Work, name: str, ledger: Ledger, level: ConsistencyLevel
 
 
 async def look_alone(work: Work, ledger: Ledger, age: Callable[[], float | None]) -> Look:
-    """Look at the ledger as one member has it, and record that with how many seconds the answer says may be missing."""
+    """Read the ledger's summary from a single member, and record it with the staleness that the member reports."""
     return await work.recorder.caller(work.path).record(
         "look alone",
         partial(ledger.look, consistency=ConsistencyLevel.SERIALIZABLE),
@@ -116,18 +123,18 @@ async def look_alone(work: Work, ledger: Ledger, age: Callable[[], float | None]
     )
 
 
-# -- the judge ---------------------------------------------------------------------------------------------------------
+# -- the checker -------------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Answer:
-    """The answer to a look.
+    """A completed read of the ledger, with the lower bounds that its result must satisfy.
 
     Attributes:
-        told: the most that any client had seen before it was asked for, and that this one had before it came.
-        shown: the most that any client had seen before it was asked for, and that this one had before it came.
-        before: how many appends its client had called when it asked.
-        asked: when that was, in ns.
+        seen_by_any_client: The newest state that any client had observed when the read was invoked.
+        seen_by_this_client: The newest state that this client had observed when the read completed.
+        earlier_appends: The number of appends that this client had invoked before the read.
+        invoked_at: The time of the invocation, in nanoseconds.
     """
 
     name: str
@@ -143,17 +150,18 @@ class Answer:
 
 
 class Knowledge:
-    """The knowledge that clients had of a ledger, in the order of its history."""
+    """Reconstructs from a history which ledger state the clients had observed at each read, to check the reads."""
 
     def __init__(self, history: History) -> None:
         self.answers: list[Answer] = []
         self._told = Look()
-        self._since = [(0, self._told)]  # when that became more, in ns, and what it was then
+        self._since = [(0, self._told)]  # (time in ns, state) for each increase of the newest observed state
         self._shown: dict[str, Look] = defaultdict(Look)  # by client
-        self._appended: dict[str, list[int]] = defaultdict(list)  # by client, the positions in the order of the calls
-        self._places: dict[int | str, tuple[str, int]] = {}  # by process: whose append it is at, and its number
-        self._asked: dict[int | str, tuple[Event, Look, int]] = {}  # by process: the look it is at, `told` and `before`
-        self.alone: list[tuple[Answer, float | None]] = []  # of one member, and how old they are by its own word
+        self._appended: dict[str, list[int]] = defaultdict(list)  # by client, in call order
+        self._places: dict[int | str, tuple[str, int]] = {}  # by process: the client, and the number of its append
+        # By process: the invocation, the newest state seen by then, and the client's number of earlier appends.
+        self._asked: dict[int | str, tuple[Event, Look, int]] = {}
+        self.alone: list[tuple[Answer, float | None]] = []  # with the staleness that the member reported
         for event in history.events:
             if event.f == "append":
                 self._take_append(event)
@@ -214,12 +222,12 @@ class Knowledge:
             self._since.append((time, told))
 
     def age(self, answer: Answer) -> float:
-        """Return for how many seconds more had been known when it was asked for."""
+        """Return for how many seconds a newer state had been observed when the read was invoked."""
         at = bisect_right(self._since, False, key=lambda known: _is_older(answer.look, known[1]))
         return max(0, answer.asked - self._since[at][0]) / 1e9 if at < len(self._since) else 0.0
 
     def breaches(self, staleness: float) -> Iterator[str]:
-        """Yield what was older than its level allows, or than what the client had seen."""
+        """Yield a violation for each read that is too stale for its level, or older than its client has seen."""
         for answer in self.answers:
             told = answer.told
             shown = answer.shown
@@ -235,12 +243,12 @@ class Knowledge:
                 yield f"46: {answer}, and said that {known_age:.3f} s were missing, not {age:.3f} s"
 
     def differences(self, indices: list[int], entries: list[str]) -> Iterator[str]:
-        """Yield what was not the state at its index, or lacks what the client had appended before.
+        """Yield a violation for each read that differs from the log at its index, or misses its client's own appends.
 
         Args:
-            indices: of the log, at which each of these entries was appended.
+            indices: The log index at which each of `entries` was appended.
         """
-        # By number of calls, how many entries there are at least once all of these were executed.
+        # For each client and each n: the minimum length of the ledger after the client's first n appends.
         own = {name: [0, *accumulate((at + 1 for at in mine), max)] for name, mine in self._appended.items()}
         for answer in [*self.answers, *(alone for alone, _ in self.alone)]:
             look = answer.look
@@ -256,5 +264,5 @@ def _is_older(look: Look, other: Look) -> bool:
 
 
 def _latest(look: Look, other: Look) -> Look:
-    """The most of both."""
+    """Return a summary with the larger index and the larger count of two summaries."""
     return Look(max(look.index, other.index), max(look.count, other.count))

@@ -1,7 +1,7 @@
-"""Users whose rights change while they work: nothing takes effect to which a user has no right.
+"""A workload that changes users' rights while they write, and checks that no unauthorized write is applied.
 
-Each client may administer. Beside it there is a guest, who appends to a ledger of its own kind. The log says at which
-index the guest got the right to write, and lost it. The ledger says at which index each entry was appended.
+Each client is an administrator, and has a guest user that appends to a dedicated ledger. The admin log shows the
+indices at which a guest gained and lost the write right, and the ledger shows the index of each entry.
 """
 
 import asyncio
@@ -24,17 +24,17 @@ ACT = "act"
 ENTRY = "entry"
 REFUSED = "refused"
 OPEN_PATH = "answered"
-"""Where the simulation sees whether a client is answered: guests write there, too."""
+"""The path to which every client, including guests, writes in the simulation's final liveness check."""
 
 HURRY_MAX, HURRY_SECONDS = 40, 0.002
-"""So many calls, and so soon one after the other, while a right is given or taken."""
+"""The maximum number and the spacing of the appends that race with a grant or revocation."""
 
 CHANGE_SHARE = 0.3
-"""Of what a client does here is to give its guest the right to write, or to take it."""
+"""The probability that a client grants or revokes its guest's write right during a burst of appends."""
 
 
 class RightsWork(Work):
-    """Guests append, and do not always have the right to."""
+    """A workload in which guest users append to a ledger while their write right is granted and revoked."""
 
     path = PATH
 
@@ -51,7 +51,7 @@ class RightsWork(Work):
             lambda: client.access.grant(guest, OPEN_PATH, everything),
             lambda: client.access.set_mode(Mode.ON),
         ):
-            while not await self._is_done(begin):  # perhaps never: members that came late keep levels from rising
+            while not await self._is_done(begin):  # may never succeed, if late members keep the feature level down
                 if self.site.is_over:
                     return
         ledger = await self.create(await open_guest(self.ground, name, guest), PATH, Ledger)
@@ -63,7 +63,7 @@ class RightsWork(Work):
             number += 1
             token = f"{guest}-{number}"
             try:
-                await ledger.append(token)  # not counted: most are refused
+                await ledger.append(token)  # not counted, because most are refused
             except PermissionDeniedError:
                 self.note(REFUSED, name)
 
@@ -72,7 +72,8 @@ class RightsWork(Work):
             if chooser.random() < CHANGE_SHARE:
                 change = chooser.choice((client.access.grant, client.access.revoke))
                 changing = self.ground.run_on(name, change(guest, PATH, Right.WRITE))
-                while not changing.done() and len(appending) < HURRY_MAX:  # so some stands in the log right after it
+                # So that an append directly follows the change in the log.
+                while not changing.done() and len(appending) < HURRY_MAX:
                     appending.append(self.ground.run_on(name, append()))
                     await asyncio.sleep(HURRY_SECONDS)
                 appending.append(changing)
@@ -111,7 +112,7 @@ class RightsWork(Work):
 
 
 async def open_guest(ground: ClientGround, name: str, guest: str) -> Copycat:
-    """Open a client in the process of the client `name`, with a certificate of its own."""
+    """Open a client with the certificate of the user `guest`, in the process of the client `name`."""
     if not isinstance(ground, SimulatedCluster):
         raise ConfigurationError("guests need certificates, which only a simulated cluster makes up")
     transport = ground.network.transport(ground.hosts[name], Principal(Role.USER, guest, "2"))
@@ -123,10 +124,10 @@ async def open_guest(ground: ClientGround, name: str, guest: str) -> Copycat:
 
 
 def may_write(acts: Sequence[tuple[int, str, Sequence[Any]]], guest: str, index: int) -> bool:
-    """Whether the guest had the right to, by what had been done before this index.
+    """Return whether `guest` had the write right at the log index `index`.
 
     Args:
-        acts: from the log, each with its index, the act and its arguments.
+        acts: The admin commands in the log, each as (index, command, arguments).
     """
     is_on = False
     rights = 0

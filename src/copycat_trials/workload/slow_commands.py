@@ -1,7 +1,7 @@
-"""Commands that take time: while a member applies one, it does nothing else. Each is counted once.
+"""A workload of slow commands, which block each member while it applies them. Each must be applied once.
 
-The clients send one at a time. Several in a row would take as long as all of them together, and no time limit would
-hold.
+The clients send only one such command at a time. The delays of consecutive commands would add up, and exceed any time
+limit.
 """
 
 from asyncio import Future
@@ -18,12 +18,12 @@ from copycat_trials.workload.work import CALL_SECONDS, Check, Site, Work, checke
 WORK = 1
 COUNT = 2
 MILLISECONDS = (200, 1500)
-SHARE = 0.1  # of the calls that others make: each keeps all members busy
-BREATH_SECONDS = 2.0  # between two: a member that stands still again too soon may take itself for alone
+SHARE = 0.1  # relative to other workloads, because each call blocks all members
+BREATH_SECONDS = 2.0  # a member that stalls again too soon may conclude that it is isolated
 
 
 class SlowMachine(StateMachine, name="copycat.testing.slow", version=1):
-    """Counts what it has done."""
+    """A state machine whose only command blocks the simulated host, and increments a counter."""
 
     count: int = 0
 
@@ -32,32 +32,32 @@ class SlowMachine(StateMachine, name="copycat.testing.slow", version=1):
         executor.register_query(COUNT, lambda commit: self.count)
 
     def _work(self, commit: Commit, milliseconds: int) -> int:
-        if (host := Host.current()) is not None:  # else it is not a member that applies this
+        if (host := Host.current()) is not None:  # None in a replay outside any member
             host.block(milliseconds / 1000)
         self.count += 1
         return self.count
 
 
 class SlowCommands(Resource, machine=SlowMachine):
-    """A resource that costs every member as long as one says."""
+    """The client handle of a SlowMachine."""
 
     def work(self, milliseconds: int, *, timeout: Timeout = ...) -> Future[int]:
-        """Keep every member busy for so long; the result is how often that was done by now."""
+        """Block every member for `milliseconds`, and return the number of such commands so far."""
         return self.command(WORK, milliseconds, timeout=timeout, what="work")
 
     def count(self) -> Future[int]:
-        """Count how often it was done."""
+        """Return the number of slow commands that have been applied."""
         return self.query(COUNT, what="count")
 
 
 class SlowCommandsWork(Work):
-    """Every client has something done that takes time, now and then."""
+    """A workload in which clients occasionally send a command that takes a long time to apply."""
 
     path = "slow-commands"
 
     def __init__(self, site: Site) -> None:
         super().__init__(site)
-        self._free_at = 0.0  # when the next may be called
+        self._free_at = 0.0
 
     async def use(self, name: str, client: Copycat, chooser: Random) -> None:
         slow: SlowCommands = await self.create(client, self.path, SlowCommands)
@@ -67,7 +67,7 @@ class SlowCommandsWork(Work):
             milliseconds = chooser.randint(*MILLISECONDS)
             if self.ground.now < self._free_at:
                 return
-            self._free_at = self.ground.now + CALL_SECONDS  # unless it is answered before
+            self._free_at = self.ground.now + CALL_SECONDS  # shortened below if the call completes
             await self.counted(lambda: record("work", partial(slow.work, milliseconds, timeout=CALL_SECONDS)))
             self._free_at = self.ground.now + BREATH_SECONDS
 

@@ -1,4 +1,4 @@
-"""A topic, checked by `copycat.testing.delivery`: every listener gets each message once, in one order for all."""
+"""A topic workload: every listener must receive each message once, and all listeners in the same order."""
 
 from collections.abc import Callable, Coroutine, Iterator
 from functools import partial
@@ -13,19 +13,19 @@ from copycat.util.listeners import Listener
 from copycat_trials.workload.work import CALL_SECONDS, JUDGE, Check, Site, Work, checked
 
 BURST_MAX = 3
-LAST = "the last"  # of messages; another, if a client had no session when it was sent
+LAST = "the last"  # sent again if a client had no session the first time
 LAST_SECONDS = 20.0
 
 
 class TopicWork(Work):
-    """Every client publishes, some messages in one turn, and listens for good."""
+    """A workload in which every client publishes bursts of messages to a topic, and listens throughout the run."""
 
     path = "topic"
 
     def __init__(self, site: Site) -> None:
         super().__init__(site)
         self._have_heard_all: set[str] = set()
-        self._publish_last: Callable[[], Coroutine[Any, Any, None]] | None = None  # once it was the first time
+        self._publish_last: Callable[[], Coroutine[Any, Any, None]] | None = None  # set by `send_final_messages`
         self._last_at = 0.0
 
     async def use(self, name: str, client: Copycat, chooser: Random) -> None:
@@ -48,7 +48,7 @@ class TopicWork(Work):
         await self.repeat(chooser, act, bursts=(1, 1, 2, BURST_MAX))
 
     async def _listen(self, name: str, topic: DistributedTopic[str]) -> None:
-        """In the history every session listens as a process of its own."""
+        """Listen to the topic, and start again after each gap. Each session is a separate process in the history."""
         hearing = self.hearings[name] = Hearing(self.recorder, self.path)
 
         def hear(message: str) -> None:
@@ -81,7 +81,7 @@ class TopicWork(Work):
         self._publish_last = publish_last
 
     def is_settled(self) -> bool:
-        """Whether every client has heard a last message, or is dead."""
+        """Return whether every live client has received a final message. If not, periodically publish another."""
         if all(name in self._have_heard_all or self.ground.is_dead(name) for name in self.hearings):
             return True
         if self._publish_last is not None and self.ground.now >= self._last_at + LAST_SECONDS:
@@ -91,7 +91,7 @@ class TopicWork(Work):
 
     @classmethod
     def judge(cls, history: History) -> Iterator[Check]:
-        """16, for messages: each once, in one order, and all there are."""
+        """Check invariant 16 for messages: each is delivered exactly once, in the same order to all listeners."""
         topic = history.only(cls.path)
         received = [event for event in topic.events if event.f == "receive" and event.type == OK]
         yield checked(

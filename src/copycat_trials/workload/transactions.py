@@ -1,7 +1,7 @@
-"""Transactions: everything that one reads and writes, in two maps, is of one moment.
+"""A bank workload that checks that transactions across two maps are atomic and isolated.
 
-All clients move amounts between accounts in one map and accounts in the other. So the sum of all accounts is 0 in every
-transaction that reads them. Each movement also writes its name, so it can be seen whether it happened.
+All clients transfer amounts from accounts in one map to accounts in the other, so every transaction that reads all
+accounts must find a sum of 0. Each transfer also adds its id to a set, which shows whether it was applied.
 """
 
 import asyncio
@@ -21,21 +21,21 @@ RIGHT = "transactions/right"
 NAMES = "transactions/names"
 SUM = "sum"
 THERE = "there"
-ACCOUNTS = 3  # in each map
-LOOK_SHARE = 0.3  # of transactions only read
+ACCOUNTS = 3
+LOOK_SHARE = 0.3
 BURSTS = (1, 1, 3)
 
 Account = DistributedMap[int, int]
 
 
 class TransactionsWork(Work):
-    """Every client moves amounts, and looks whether any was made or lost."""
+    """A workload in which every client transfers amounts between accounts, and reads the total balance."""
 
     path = "transactions"
 
     def __init__(self, site: Site) -> None:
         super().__init__(site)
-        self._count = 0  # of movements
+        self._count = 0
 
     async def use(self, name: str, client: Copycat, chooser: Random) -> None:
         left: Account = await self.create(client, LEFT, DistributedMap[int, int])
@@ -59,7 +59,7 @@ class TransactionsWork(Work):
             try:
                 await self.counted(lambda: record("move", start, key=number))
             except CopycatError:
-                pass  # what it means was recorded
+                pass  # the outcome is already in the history
 
         async def act(calls: int) -> None:
             if chooser.random() < LOOK_SHARE:

@@ -1,7 +1,7 @@
-"""Programs that have two clusters, and mix up what is whose: that is refused before anything is sent.
+"""A workload that mixes up the handles of two clusters, which the client must refuse before sending anything.
 
-In the other cluster the same numbers stand for other resources. So a command that went there would change one that
-no program named.
+The same resource ids denote different resources in the other cluster, so a misdirected command would modify an
+unrelated resource.
 """
 
 import asyncio
@@ -19,15 +19,15 @@ from copycat_trials.workload.work import Check, Site, Work, breaches_seen, check
 
 KEY = "by mistake"
 MISTAKE = "mistake"
-PATIENCE_SECONDS = 1.0  # with what sends nothing
+PATIENCE_SECONDS = 1.0  # ample for a call that sends nothing
 REFUSALS = (ConfigurationError, UsageError)
-"""What is raised here. Others come from a cluster, or say what it said."""
+"""The errors that the client raises locally. Any other error means that the call reached a cluster."""
 
 Texts = DistributedMap[str, str]
 
 
 class TwoClustersWork(Work):
-    """Every client uses handles, guards and transactions where they do not belong."""
+    """A workload in which clients use handles and guards of the wrong cluster, and transactions that have ended."""
 
     path = "two-clusters"
 

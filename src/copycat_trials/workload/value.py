@@ -1,4 +1,4 @@
-"""An atomic value, and a counter made of one, checked by linearizability: each increment counts once."""
+"""A linearizability workload for an atomic value, and for a counter built on one, whose increments count once."""
 
 from collections.abc import Iterator
 from functools import partial
@@ -14,12 +14,12 @@ COUNTER = "counter"
 
 
 def number(found: int | None) -> int:
-    """Return what a counter holds, as the model of counters has it, when no client has counted yet."""
+    """Convert an unset atomic value to 0, which is the initial state of CounterModel."""
     return found or 0
 
 
 class ValueWork(Work):
-    """Every client sets, and compares and sets, the one value, and adds to the one counter."""
+    """A workload in which every client uses get, set and compare-and-set on one value, and increments another."""
 
     path = "value"
 

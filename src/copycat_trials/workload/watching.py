@@ -1,8 +1,9 @@
-"""A map that every client watches and mirrors: none misses a change, and each mirror is the map at its version.
+"""A workload in which every client watches and mirrors one map.
 
-The history is what all watchers have seen together. Each watcher must have seen all of it from its first change on.
-Each change must begin with what the one before has left. The mirrors, which begin with reads, must fit the history.
-If all watchers were dead before others began, only what these have seen counts.
+The reference sequence of changes is the union of all watchers' observations. Each watcher must have seen every change
+from its first change on. Each change's old value must equal the previous change's new value. Each mirror, which starts
+from a read, must equal the map at the mirror's version. If all watchers died before new ones started, only the later
+watchers' changes are compared.
 """
 
 import asyncio
@@ -33,24 +34,24 @@ CHANGE = "change"
 COPY = "copy"
 KEYS = 5
 BURSTS = (1, 1, 2, 4)
-LAST = "the last"  # key, of the last change that anybody waits for
-DAWDLING_SHARE, DAWDLING_SECONDS_MAX = 0.05, 8.0  # of steps, after which a watcher does not keep up
-BEGINNING_SHARE = 0.05  # of steps, after which it begins again
+LAST = "the last"  # the key of the final change, which all watchers wait for
+DAWDLING_SHARE, DAWDLING_SECONDS_MAX = 0.05, 8.0  # after each change, a watcher may fall behind
+BEGINNING_SHARE = 0.05  # after each change, a watcher may restart its watch
 
 Change = tuple[str, str | None, str | None]
-"""A key, its old and its new value."""
+"""A change to a map, as (key, old value, new value)."""
 Step = tuple[int, Sequence[Change]]
-"""A version, and what changed there."""
+"""A version of the map, and the changes that produced it."""
 
 
 class WatchWork(Work):
-    """Every client writes the same few keys, and watches."""
+    """A workload in which every client writes the same few keys of a map, and watches and mirrors the map."""
 
     path = "watched"
 
     def __init__(self, site: Site) -> None:
         super().__init__(site)
-        self._latest: dict[str, Step] = {}  # that each client has seen
+        self._latest: dict[str, Step] = {}
         self._is_last_written = False
 
     async def use(self, name: str, client: Copycat, chooser: Random) -> None:
@@ -80,7 +81,7 @@ class WatchWork(Work):
         await self.repeat(chooser, act, bursts=BURSTS)
 
     async def _watch(self, name: str, flags: DistributedMap[str, str], chooser: Random) -> None:
-        """Dawdle now and then, and begin again where one was, as a program does that was restarted."""
+        """Record the map's changes, occasionally lagging or resuming from the last version like a restarted program."""
         latest: Step | None = None
         while latest is None or not _is_last(latest):
             try:
@@ -97,7 +98,7 @@ class WatchWork(Work):
                 return
             except ClosedError:
                 return
-            except CopycatError:  # members of an earlier release know no watchers
+            except CopycatError:  # earlier releases do not support watches
                 await asyncio.sleep(RETRY_SECONDS)
 
     async def _copy(self, name: str, flags: DistributedMap[str, str]) -> None:
@@ -126,7 +127,7 @@ class WatchWork(Work):
         self._is_last_written = True
 
     def is_settled(self) -> bool:
-        """Whether every client that has seen anything has seen the last change, or is dead."""
+        """Return whether every live client that has seen any change has also seen the final change."""
         return not self._is_last_written or all(
             _is_last(latest) or self.ground.is_dead(name) for name, latest in self._latest.items()
         )
@@ -144,7 +145,7 @@ class WatchWork(Work):
 
 
 def _gaps(seen: Mapping[str, Sequence[Step]]) -> Iterator[str]:
-    """Yield what some have not seen of what all have seen together."""
+    """Yield a violation for each watcher that missed a change which another watcher saw."""
     whole = dict(step for steps in seen.values() for step in steps)
     versions = sorted(whole)
     for name, steps in seen.items():
@@ -154,10 +155,10 @@ def _gaps(seen: Mapping[str, Sequence[Step]]) -> Iterator[str]:
 
 
 def _differences(seen: Mapping[str, Sequence[Step]], copies: Iterable[tuple[str, int, Any]]) -> Iterator[str]:
-    """Yield what does not fit: changes that follow one another, and copies that follow from them."""
+    """Yield a violation for each change that does not continue the previous change, and for each incorrect mirror."""
     whole = dict(step for steps in seen.values() for step in steps)
     versions = sorted(whole)
-    # A version goes on from the one before if a client saw it that had seen one before.
+    # Find the last version whose predecessor is unknown, because no watcher saw both it and an earlier version.
     spans = [(steps[0][0], steps[-1][0]) for steps in seen.values()]
     began = max((each for each in versions if not any(first < each <= last for first, last in spans)), default=0)
     by_key: dict[str, list[tuple[int, str | None, str | None]]] = {}
@@ -182,6 +183,6 @@ def _is_last(step: Step) -> bool:
 
 
 def _value_at(changes: Sequence[tuple[int, str | None, str | None]], version: int) -> str | None:
-    """Find the value of a key that has changed so."""
+    """Return a key's value at `version`, given the key's (version, old value, new value) changes."""
     at = bisect_right(changes, version, key=lambda change: change[0])
     return changes[at - 1][2] if at else changes[0][1]

@@ -1,7 +1,7 @@
-"""One kind of work: what every client does with one resource, and the judge of what came of it.
+"""The base class of workloads, and the helpers that their checkers share.
 
-A judge knows nothing but the history, so it does not matter where that was written: in memory by a simulation, or by
-many processes in files of their own. What the judges of all kinds of work have in common stands below `Work`.
+A workload defines how every client uses one resource, and how the results are checked. A checker sees only the history,
+so it works equally for an in-memory simulation and for files that real processes wrote.
 """
 
 import asyncio
@@ -26,60 +26,61 @@ R = TypeVar("R")
 
 
 class Chances(Protocol):
-    """Random generators by name, each independent of the others."""
+    """A set of named, independent random number generators."""
 
     @property
     def seed(self) -> int:
-        """The number that all of them are made from."""
+        """The seed from which all the generators are derived."""
 
     def __getitem__(self, name: str) -> Random:
-        """The generator of this name: the same object at every call."""
+        """Return the generator with this name, which is the same object on every call."""
 
 
 class ClientGround(Protocol):
-    """The ground on which clients work: what a kind of work may ask of its surroundings, and nothing else.
+    """The interface through which a workload opens clients, starts tasks and reads the time.
 
-    It is a simulated cluster, a simulated host whose processes share a directory, or a real process and its servers.
+    It is implemented by a simulated cluster, by a simulated host whose processes share a directory, and by a real
+    client process.
     """
 
     @property
     def streams(self) -> Chances:
-        """All that is left to chance."""
+        """The random number generators of the run."""
 
     @property
     def problems(self) -> list[str]:
-        """The problems so far: what went wrong that must not."""
+        """The failures that have been recorded so far. Workloads append to this list."""
 
     @property
     def rush(self) -> asyncio.Event:
-        """Set for a moment: all that wait for it make many calls at once."""
+        """An event that is set briefly to make all waiting clients send a burst of requests."""
 
     @property
     def now(self) -> float:
-        """Seconds, by a clock that is right, and the same for all clients."""
+        """The time in seconds, on an accurate clock that all clients share."""
 
     async def client(self, name: str, **options: Any) -> Copycat:
-        """Begin a client, which is open."""
+        """Create and open a client."""
 
     def run_on(self, name: str, work: Coroutine[Any, Any, R]) -> "asyncio.Task[R]":
-        """Begin a task in the process of this client, so that it stops, and ends, with it."""
+        """Start a task in the named client's process, so that the task is paused or killed together with the client."""
 
     def is_dead(self, name: str) -> bool:
-        """Whether the process of this client has ended."""
+        """Return whether the named client's process has been killed."""
 
 
 CALL_SECONDS = 20.0
 STAY_SECONDS = 0.5
-JUDGE = "judge"  # the client that looks at what there is in the end
+JUDGE = "judge"  # the name of the client that reads the final state
 EXACT = (ConsistencyLevel.LINEARIZABLE, ConsistencyLevel.LINEARIZABLE_LEASE)
-"""Reads of these levels have one moment, as long as clocks drift no more than leases allow for; here they never do."""
+"""The consistency levels whose reads are linearizable, given that clock drift here stays within the lease's bound."""
 RETRY_SECONDS = 0.5
-REST_SECONDS = 5.0  # each client notices within this that all is over
+REST_SECONDS = 5.0  # a sleeping client notices within this time that the run has stopped
 
 
 @dataclass(slots=True)
 class Counts:
-    """Operations, by what their clients know of them."""
+    """The number of operations, by the outcome that their clients saw."""
 
     invoked: int = 0
     ok: int = 0
@@ -88,13 +89,13 @@ class Counts:
 
 
 class Site:
-    """The place where all work is done, and written down.
+    """The state that all workloads of a process share: the environment, the recorder and the pacing.
 
     Args:
-        pace: seconds for each call, on average.
-        stay: seconds, at most, between two uses of what one holds.
-        era: seconds after which clients turn to new keys and resources, so that each has a history that can be checked;
-            0: they never do.
+        pace: The mean interval between two calls of each workload, in seconds.
+        hold_interval: The maximum interval between two uses of a held lock, in seconds.
+        era: The length of an era, in seconds. In each era, clients switch to new keys and resources, which keeps their
+            histories short enough to check. 0 means a single era.
     """
 
     def __init__(
@@ -105,26 +106,28 @@ class Site:
         self.counts = Counts()
         self.pace = pace
         self.stay = stay
-        self.is_over = False  # no client shall begin anything more
+        self.is_over = False  # once set, clients start no new operations
         self._era = era
 
     @property
     def era(self) -> int:
-        """The number of the present era."""
+        """The number of the current era, a period in which clients use the same keys and resources."""
         return int(self.ground.now / self._era) if self._era else 0
 
 
 NOTES: Final = "/notes"
-"""Ends the path under which clients note what they see of a resource: no operations, so no model need know them."""
+"""The suffix of the resource path under which clients record observations, which models therefore never see."""
 
-BREACH: Final = "breach"  # the note of a client that saw one itself
+BREACH: Final = "breach"  # a violation that a client detected itself
 
 
 class Work:
-    """Subclass, with `use` and `judge`. One object for all clients of a process, which records what they did.
+    """The base class of a workload on one resource. Subclasses implement `run_client` and `check_history`.
+
+    One instance serves all clients of a process, and records their operations.
 
     Attributes:
-        path: of the resource.
+        path: The path of the resource.
     """
 
     path: ClassVar[str]
@@ -133,52 +136,52 @@ class Work:
         self.site = site
         self.ground = site.ground
         self.recorder = site.recorder
-        self.is_there = False  # what `create_later` is to make
-        self.hearings: dict[str, Hearing] = {}  # by client, in its newest session
+        self.is_there = False  # set by `create_when_supported`
+        self.hearings: dict[str, Hearing] = {}  # by client, for its newest session
         self._notes = site.recorder.caller(f"{self.path}{NOTES}")
 
     async def use(self, name: str, client: Copycat, chooser: Random) -> None:
-        """Do all that the client of this name does, until the site `is_over`."""
+        """Perform the named client's operations until the run is stopped."""
         raise NotImplementedError
 
     async def say_last(self, client: Copycat) -> None:
-        """Say what all who listen wait for, once no client calls anything more."""
+        """Send the final message that listeners wait for. This is called after all clients have stopped."""
 
     async def conclude(self, client: Copycat) -> None:
-        """Look at what there is in the end, as a client that knows nothing."""
+        """Read and record the resource's final state through a new client."""
 
     def is_settled(self) -> bool:
-        """Whether everything that is still to arrive has."""
+        """Return whether all listeners have received all the events that they should."""
         return True
 
     @classmethod
     def judge(cls, history: History) -> Iterator["Check"]:
-        """The checks of this kind of work. What they know is in the history."""
+        """Yield the results of this workload's checks, based only on `history`."""
         raise NotImplementedError
 
-    # -- for those who work --------------------------------------------------------------------------------------------
+    # -- helpers for subclasses ----------------------------------------------------------------------------------------
 
     def note(self, f: str, value: Any, *, key: Any = None) -> None:
-        """Write down something that a client saw: see `notes`."""
+        """Record a client's observation in the history, under the name `f`. Checkers read it with `find_notes`."""
         self._notes.invoke(f, key=key)
         self._notes.ok(value)
 
     def report(self, breach: str) -> None:
-        """Write down a breach that a client saw itself, in words after the number of the invariant."""
+        """Record a violation that a client detected itself. The message starts with the invariant's number."""
         self.note(BREACH, breach)
 
     def bury(self) -> None:
-        """Write down that clients which are dead hear nothing more."""
+        """Record in the history that the listeners of dead clients are closed."""
         for name, hearing in self.hearings.items():
             if self.ground.is_dead(name):
                 hearing.close()
 
     def paths(self, path: str) -> list[str]:
-        """The paths of a resource that there is anew in each era, up to now."""
+        """Return the paths of a resource that is recreated in each era, for all eras so far."""
         return [f"{path}-{era}" if era else path for era in range(self.site.era + 1)]
 
     def each_era(self, client: Copycat, path: str, kind: Any) -> Callable[[], Awaitable[Any]]:
-        """A function that gives the resource of the present era."""
+        """Return an async function that returns the current era's resource, creating it if necessary."""
         current = ""
         found = None
 
@@ -192,11 +195,14 @@ class Work:
         return handle
 
     async def create(self, client: Copycat, path: str, kind: Any) -> Any:
-        """Create the resource, however long it takes."""
+        """Create a resource, retrying until that succeeds."""
         return await self.insist(lambda: client.create(path, kind))
 
     async def create_later(self, client: Copycat, path: str, kind: Any) -> Any:
-        """Create a resource of a type that the first release does not have; None if some member never knew it."""
+        """Create a resource of a type that the first release lacks, retrying until all members support it.
+
+        Return None if the run stops first.
+        """
         while not self.site.is_over:
             try:
                 found = await client.create(path, kind)
@@ -208,7 +214,7 @@ class Work:
         return None
 
     async def insist(self, call: Callable[[], Awaitable[R]]) -> R:
-        """Call until it is answered."""
+        """Retry `call` on CopycatError until it succeeds, and return its result."""
         while True:
             try:
                 return await call()
@@ -223,41 +229,43 @@ class Work:
         bursts: Sequence[int] = (1,),
         share: float = 1.0,
     ) -> None:
-        """Act again and again, whatever becomes of it; `act` gets how many calls to make in one turn, one of
-        `bursts`. As many are followed by as long a pause: in the end the pace alone says how much was done.
+        """Call `act` repeatedly, ignoring CopycatError, until the run is stopped.
 
         Args:
-            share: of all calls that are made here, where others make the rest.
+            act: Called with the number of concurrent calls that it should make.
+            bursts: The values from which that number is drawn. A larger burst is followed by a longer pause, so the
+                mean call rate depends only on the pace.
+            share: The factor by which this loop's call rate differs from the pace, for workloads with several loops.
         """
         while not self.site.is_over:
             calls = chooser.choice(bursts)
             try:
                 await act(calls)
             except CopycatError:
-                pass  # what it means for the operation was recorded
+                pass  # the outcome is already in the history
             await self.rest(chooser.expovariate(share / (self.site.pace * calls)))
 
     async def rest(self, seconds: float) -> None:
-        """Do nothing for so long, or until all is over."""
+        """Sleep for `seconds`, or until the run is stopped."""
         while seconds > 0 and not self.site.is_over:
             await asyncio.sleep(min(seconds, REST_SECONDS))
             seconds -= REST_SECONDS
 
     async def together(self, calls: Iterable[Callable[[], Awaitable[object]]]) -> None:
-        """Make these calls in one turn, and wait for all. Raises what the first that failed raised."""
+        """Start all `calls` in the same event-loop iteration, wait for them all, and raise the first call's error."""
         outcomes = await asyncio.gather(*(call() for call in calls), return_exceptions=True)
         for outcome in outcomes:
             if isinstance(outcome, BaseException):
                 raise outcome
 
     async def counted(self, call: Callable[[], Awaitable[R]]) -> R:
-        """Make this call, and count what became of it."""
+        """Await `call`, and add its outcome to the operation counts."""
         counts = self.site.counts
         counts.invoked += 1
         try:
             result = await call()
         except NotYetSupportedError:
-            counts.invoked -= 1  # members of an earlier release cannot do it: that says nothing of how the cluster is
+            counts.invoked -= 1  # unsupported by an earlier release, which says nothing about availability
             raise
         except CopycatError as error:
             if error.outcome is Outcome.UNKNOWN:
@@ -269,17 +277,18 @@ class Work:
         return result
 
 
-# -- judges ------------------------------------------------------------------------------------------------------------
+# -- checkers ----------------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Check:
-    """The verdict on one promise.
+    """The result of checking one guarantee against a history.
 
     Attributes:
-        checked: how much there was to look at, in `parts`.
-        breaches: in words, after the number of the invariant; empty: none was found.
-        undecided: parts of the history for which the time did not suffice.
+        checked: The number of items that were examined.
+        parts: The number of independent parts to which those items belong.
+        breaches: The violation messages, each starting with the number of its invariant.
+        undecided: The number of parts whose search reached its step limit.
     """
 
     name: str
@@ -290,44 +299,44 @@ class Check:
 
     @property
     def is_kept(self) -> bool:
-        """Whether there was something to look at, and no breach."""
+        """Whether the check examined at least one item, and found no violation."""
         return not self.breaches and self.checked > 0
 
     def as_dict(self) -> dict[str, Any]:
-        """The same as plain values."""
+        """Return the result as JSON-compatible values."""
         return {"ok": self.is_kept, **asdict(self)}
 
 
-SHOWN_MAX: Final = 10  # breaches of one kind
+SHOWN_MAX: Final = 10  # per check
 
 
 def checked(name: str, count: int, breaches: Iterable[str], *, parts: int = 1) -> Check:
-    """The check with the first of these breaches."""
+    """Create the result of a check that examined `count` items, keeping only the first few `violations`."""
     return Check(name=name, checked=count, parts=parts, breaches=tuple(islice(breaches, SHOWN_MAX)))
 
 
 _OF_AN_ERA: Final = re.compile(r"-\d+(?=/|$)")
 
 
-@lru_cache(maxsize=1024)  # asked for each event
+@lru_cache(maxsize=1024)  # called for every event
 def kind_of(resource: str) -> str:
-    """The path without its era: `value` of `value-3`."""
+    """Remove the era suffix from a resource path, so that `value-3` becomes `value`."""
     return _OF_AN_ERA.sub("", resource)
 
 
 def of_kind(history: History, path: str) -> History:
-    """The part of a history that is about the resource at this path, in every era."""
+    """Return the part of `history` that concerns the resource at `path`, in any era."""
     return replace(history, events=tuple(each for each in history.events if kind_of(each.resource) == path))
 
 
-STEPS_MAX = 5_000_000  # for each part: some seconds
+STEPS_MAX = 5_000_000  # per part of a history, which takes a few seconds
 
 
 def linearizable(history: History, path: str, model: Model[Any], rule: str) -> Check:
-    """The check that all calls to a resource fit one order of single moments.
+    """Check that the operations on the resource at `path` are linearizable.
 
     Args:
-        rule: the number of the invariant.
+        invariant: The invariant number with which violation messages start.
     """
     verdict = check(of_kind(history, path), model, steps_max=STEPS_MAX)
     is_kept = verdict.conclusion is Conclusion.LINEARIZABLE
@@ -339,59 +348,61 @@ def linearizable(history: History, path: str, model: Model[Any], rule: str) -> C
 
 
 def notes(history: History, path: str, f: str) -> Iterator[Event]:
-    """The notes of this name that clients have taken about the resource at this path."""
+    """Return the observations named `f` that clients recorded about the resource at `path`."""
     place = f"{path}{NOTES}"
     return (each for each in history.events if each.f == f and each.type == OK and kind_of(each.resource) == place)
 
 
 def breaches_seen(history: History, path: str) -> Iterator[str]:
-    """The breaches that clients saw themselves."""
+    """Return the violations that clients detected themselves on the resource at `path`."""
     return (each.value for each in notes(history, path, BREACH))
 
 
 def is_of_clients(event: Event) -> bool:
-    """Whether this is of an operation, and neither a fault nor a note."""
+    """Return whether `event` belongs to a client operation, as opposed to a fault or a recorded observation."""
     return event.process != NEMESIS and not event.resource.endswith(NOTES)
 
 
-# -- who holds what ----------------------------------------------------------------------------------------------------
+# -- mutual exclusion --------------------------------------------------------------------------------------------------
 
 GRANT = "grant"
 USE = "use"
 
 
 class Held(Protocol):
-    """A hold that shows whether it is held still."""
+    """A grant of a lock or similar resource, which has a fencing token and knows whether it was lost."""
 
     @property
     def token(self) -> int:
-        """Grows from each grant to the next."""
+        """The fencing token, which increases with every grant."""
 
     @property
     def lost(self) -> bool:
-        """Whether another may hold it now."""
+        """Whether the grant has ended, so that another client may hold the resource."""
 
 
 class HoldingNotes:
-    """The notes of who holds a resource, in which `thing` says which part of it is held, if it has parts.
+    """Records in the history which clients hold a lock, a permit or a queue item.
 
-    A client notes a `grant` when it learns of it, and a `use` whenever it has made sure that it still holds. Learning
-    may take a while, so a grant alone says nothing of the moment. A client that is sure at two moments has held all the
-    time between.
+    A client records a grant when it learns of it, and a use whenever it has verified that it still holds the grant.
+    News of a grant may arrive late, so a grant alone does not show when the resource was held. A client has certainly
+    held the resource for the whole time between two uses.
+
+    The `thing` argument of the methods identifies the held part of the resource, if it has parts.
     """
 
     def __init__(self, recorder: Recorder, path: str) -> None:
         self._caller = recorder.caller(f"{path}{NOTES}")
-        self.latest: tuple[int, str] = (0, "")  # the highest token, and who has or had it
+        self.latest: tuple[int, str] = (0, "")  # the highest token, and its current or former holder
 
     def grant(self, who: str, token: int, *, thing: Hashable = None) -> None:
-        """Note that a client has learned that it holds."""
+        """Record that the client `who` has received a grant with this fencing token."""
         self._caller.invoke(GRANT, key=thing)
         self._caller.ok([who, token])
         self.latest = max(self.latest, (token, who))
 
     def use(self, who: str, held: Held, *, thing: Hashable = None, share: int = 1, limit: int = 1) -> bool:
-        """Make sure that a client holds so many of `limit`, and note that. The result is whether it does."""
+        """Record and return whether the client `who` still holds its grant, which is for `share` of `limit` permits."""
         self._caller.invoke(USE, key=thing, value=[who, held.token, share, limit])
         if held.lost:
             self._caller.fail("it was lost")
@@ -402,29 +413,30 @@ class HoldingNotes:
 
 @dataclass(slots=True)
 class _Thing:
-    """A thing that is held, as its holders have noted it so far. Moments are places in the history."""
+    """The grants and uses of one lock, semaphore or queue item that the checker has seen so far."""
 
     owners: dict[int, str] = field(default_factory=dict)  # by token
-    latest: dict[str, int] = field(default_factory=dict)  # of each client, the token
+    latest: dict[str, int] = field(default_factory=dict)
     highest: int = 0
-    spans: dict[int, list[int]] = field(default_factory=dict)  # by token: the first and the last sure moment
-    shares: dict[int, tuple[str, int, int]] = field(default_factory=dict)  # by token: whose, how many, of how many
+    # By token: the history positions of the first and the last use.
+    spans: dict[int, list[int]] = field(default_factory=dict)
+    # By token: the holder, its permits, and the limit.
+    shares: dict[int, tuple[str, int, int]] = field(default_factory=dict)
 
 
 def judge_holders(history: History, path: str, rule: str, *, is_shared: bool = False) -> Check:
-    """The check that no client holds what another was granted since;
-
-    A lock has one holder, and a semaphore no more than it has permits.
+    """Check that no client uses a grant after a later grant was issued, or that no permit limit is exceeded.
 
     Source: reliability §1 (21, 22).
 
     Args:
-        is_shared: that no more is held than there is.
+        is_shared: Whether several clients may hold permits at once, as with a semaphore.
     """
     things: dict[Hashable, _Thing] = defaultdict(_Thing)
     breaches = [*breaches_seen(history, path)]
     uses = 0
-    sure: dict[int | str, tuple[Event, int, int]] = {}  # by process: a use that began, when, and the highest token then
+    # By process: its open use, the position of that use, and the highest token at that point.
+    sure: dict[int | str, tuple[Event, int, int]] = {}
     for moment, event in enumerate(history.events):
         if event.f not in (GRANT, USE) or event.resource != f"{path}{NOTES}":
             continue
@@ -460,8 +472,8 @@ def _grant(thing: _Thing, who: str, token: int) -> Iterator[str]:
 
 
 def _shares(thing: _Thing) -> Iterator[str]:
-    """Yield what was held together, at each moment at which a client began to hold."""
-    held: dict[int, int] = {}  # by token: until when
+    """Yield a violation whenever a hold starts and brings the number of held permits above the limit."""
+    held: dict[int, int] = {}  # by token: the position of the last use
     for token, (begins, ends) in sorted(thing.spans.items(), key=lambda each: each[1]):
         held = {other: until for other, until in held.items() if until > begins} | {token: ends}
         who, _, limit = thing.shares[token]

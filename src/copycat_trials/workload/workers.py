@@ -1,8 +1,9 @@
-"""Workers that serve two queues, fail now and then, and are stopped and started again.
+"""A workload of queue workers that serve two queues, sometimes fail, and are stopped and restarted.
 
-Each item is put by an id, and once more where that is not known to have succeeded. It is done in a transaction that
-counts it. So in the end every item was counted once, or is still there, whichever worker was lost. Errors that are no
-item's fault set none aside. Some workers do several items in one transaction, and all listen for what is set aside.
+Each item is put with an id, and put again if the outcome is unknown. A worker completes an item in a transaction that
+also counts it. At the end, every item must have been counted exactly once or still be queued, whichever workers were
+lost. Errors that are not the item's fault must not dead-letter it. Some workers complete several items in one
+transaction, and all clients listen for dead-lettered items.
 """
 
 import asyncio
@@ -24,10 +25,10 @@ URGENT = "workers/urgent"
 USUAL = "workers/usual"
 COUNTS = "workers/counts"
 KEEP_SECONDS: Final = 3600.0  # longer than a simulation lasts
-CONCLUDE_SECONDS: Final = 60.0  # the longest session has ended by then
+CONCLUDE_SECONDS: Final = 60.0  # longer than any session timeout
 RETRY: Final = Retry(attempts=3, pause=0.1, pause_max=1, blameless=(ConnectionError, CopycatError))
-OUTAGE_EVERY, OUTAGE_SECONDS = 10.0, 3.0  # of what the workers use, which is nothing of the cluster
-BAD: Final = "bad"  # begins items that no worker can do
+OUTAGE_EVERY, OUTAGE_SECONDS = 10.0, 3.0  # of a simulated external service that the workers call
+BAD: Final = "bad"  # processing these items always fails
 PUT = "put"
 COUNTED = "counted"
 LEFT = "left"
@@ -35,13 +36,13 @@ HEARD = "heard"
 
 
 class WorkersWork(Work):
-    """Every client puts items, and has a worker."""
+    """A workload in which every client puts items into two queues, and runs a worker that processes them."""
 
     path = "workers"
 
     def __init__(self, site: Site) -> None:
         super().__init__(site)
-        self._put: set[str] = set()  # for certain
+        self._put: set[str] = set()
 
     async def use(self, name: str, client: Copycat, chooser: Random) -> None:
         queues = [await self.create_later(client, path, DistributedQueue[str]) for path in (URGENT, USUAL)]
@@ -74,7 +75,7 @@ class WorkersWork(Work):
 
         async def do_batches() -> None:
             while not self.site.is_over:
-                await asyncio.sleep(2)  # for several to come together
+                await asyncio.sleep(2)  # let several items accumulate
                 queue = chooser.choice(queues)
                 with suppress(CopycatError):
                     async with queue.take_many(4, timeout=0, retry=RETRY) as jobs:
@@ -98,10 +99,10 @@ class WorkersWork(Work):
             await self.repeat(chooser, lambda _: act())
 
     async def _put_once(self, put: partial[asyncio.Future[bool]], item: str, *, is_unsure: bool) -> None:
-        """Put an item until it is certain.
+        """Put an item with a deduplication id, retrying while the outcome is unknown.
 
         Args:
-            is_unsure: put it again although it is.
+            is_unsure: Whether to repeat the put even after it succeeded, to check the deduplication.
         """
         is_there = False
         while not self.site.is_over:
@@ -123,7 +124,7 @@ class WorkersWork(Work):
             is_there = True
 
     async def _employ(self, run: Callable[[], Coroutine[Any, Any, None]], chooser: Random) -> None:
-        """Have a worker, which is stopped and started again."""
+        """Run a worker, and cancel and restart it at random intervals until the run is stopped."""
         while not self.site.is_over:
             async with asyncio.TaskGroup() as tasks:
                 working = tasks.create_task(run())
@@ -131,7 +132,10 @@ class WorkersWork(Work):
                 working.cancel()
 
     async def conclude(self, client: Copycat) -> None:
-        """Clients that are gone hold nothing: so all that is left can be taken, or lies aside."""
+        """Record the counts, and drain the queues and their dead-lettered items.
+
+        Departed clients must hold no items, so every unprocessed item is either available or dead-lettered.
+        """
         if not self.is_there:
             return
         queues = [await client.create(path, DistributedQueue[str]) for path in (URGENT, USUAL)]

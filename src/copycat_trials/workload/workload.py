@@ -1,7 +1,7 @@
-"""Everything that clients do, on whatever ground, and who judges it.
+"""The table of all workloads, and the runner that executes them in simulations and in real processes.
 
-Each client has a task for each kind of work, in its own process, so that the tasks stop and end with it. All calls and
-results are recorded. In the end `judge` checks the rules, and names each breach.
+Each client runs one task per workload in its own process, so the tasks are paused and killed with the client. All calls
+and results are recorded. At the end, `run_checkers` checks the invariants, and reports each violation.
 """
 
 import asyncio
@@ -71,20 +71,20 @@ WORKS: dict[str, type[Work]] = {
     "byte-quotas": ByteQuotasWork,
     "expiry": ExpiryWork,
 }
-"""With those that are asked for by name: they keep a cluster busy, or change it."""
+"""The standard workloads, plus those that run only on request because they load or modify the cluster."""
 
 RUSH = "rush"
 KINDS: dict[str, type[Work]] = {**WORKS, RUSH: RushWork}
-"""With what is there in every simulation: all clients hurry when the ground's `rush` says so."""
+"""WORKLOADS plus the burst workload, which runs in every simulation and is triggered by the `rush` event."""
 
 MACHINES = (LedgerMachine, SlowMachine)
-"""Classes that the servers must allow, besides what is shipped."""
+"""The state machines that servers must allow for these workloads, in addition to the built-in types."""
 
 
 class NextLedgerMachine(LedgerMachine, name="copycat.testing.ledger", version=2, upgrades=1):
-    """From version 2 on it knows since when it is so, and what was appended since."""
+    """Version 2 of the ledger, which also records the index of its upgrade and the entries appended since."""
 
-    since: int  # an index of the log
+    since: int  # the log index of the upgrade
     later: list[str]
 
     def upgrade(self, version: int) -> None:
@@ -98,26 +98,30 @@ class NextLedgerMachine(LedgerMachine, name="copycat.testing.ledger", version=2,
 
 
 NEXT_MACHINES = (NextLedgerMachine, SlowMachine)
-"""What members allow in simulations that upgrade them, in place of MACHINES: of two releases, which are one cluster."""
+"""The state machines of the newer release in simulations of a rolling upgrade. The older release has MACHINES."""
 
 
 def judge(history: History, kinds: Iterable[str]) -> list[Check]:
-    """The checks of these kinds of work, keys of KINDS, that a history allows."""
+    """Run the checkers of the named workloads on `history`. The names are keys of ALL_WORKLOADS."""
     return [check for kind in kinds for check in KINDS[kind].judge(history)]
 
 
 class Workload:
-    """These kinds of work, keys of KINDS, until `stop`; `checks` say what came of them."""
+    """Runs a set of workloads on every client until `stop` is called, and then checks the recorded history.
+
+    Args:
+        kinds: The names of the workloads, as keys of ALL_WORKLOADS.
+    """
 
     def __init__(self, site: Site, kinds: Iterable[str]) -> None:
         self.site = site
         self.ground = site.ground
         self.works = {kind: KINDS[kind](site) for kind in kinds}
-        self.figures: Counter[str] = Counter()  # how much `checks` have looked at, by name
+        self.figures: Counter[str] = Counter()  # the number of items that each check examined
         self._unfinished: dict[asyncio.Task[None], str] = {}
 
     async def begin(self, name: str, **options: Any) -> None:
-        """Begin a client more, with all it does."""
+        """Open a new client, and start a task for each workload on it."""
         client = await self.ground.client(name, **options)
         for kind, work in self.works.items():
             chooser = self.ground.streams[f"workload {name} {kind}"]
@@ -132,35 +136,43 @@ class Workload:
 
     @property
     def counts(self) -> Counts:
-        """Operations so far, by what their clients know of them."""
+        """The number of operations so far, by the outcome that their clients saw."""
         return self.site.counts
 
     @property
     def living(self) -> list[str]:
-        """The clients whose work has not come to its end, of those that live."""
+        """The names of the live clients that still have a running workload task."""
         return sorted({name for name in self._unfinished.values() if not self.ground.is_dead(name)})
 
     def stop(self) -> None:
-        """Let clients begin nothing more."""
+        """Make all clients stop starting new operations."""
         self.site.is_over = True
         self.ground.rush.set()
 
     async def say_last(self, client: Copycat) -> None:
-        """Say what all who listen wait for. Raises CopycatError."""
+        """Send each workload's final message, which its listeners wait for.
+
+        Raises:
+            CopycatError: If a message cannot be sent.
+        """
         for work in self.works.values():
             await work.say_last(client)
 
     async def conclude(self, client: Copycat) -> None:
-        """Look at what there is in the end, as a client that knows nothing. Raises CopycatError."""
+        """Read and record the final state of each workload's resources through a new client.
+
+        Raises:
+            CopycatError: If a read fails.
+        """
         for work in self.works.values():
             await work.conclude(client)
 
     def is_settled(self) -> bool:
-        """Whether everything that is still to arrive has."""
+        """Return whether the listeners of all workloads have received all their events."""
         return all(work.is_settled() for work in self.works.values())
 
     def checks(self) -> list[Check]:
-        """Judge what was recorded, after `conclude`."""
+        """Run all checkers on the recorded history. Call `read_final_state` first."""
         for work in self.works.values():
             work.bury()
         found = judge(self.site.recorder.history, self.works)
@@ -169,5 +181,5 @@ class Workload:
         return found
 
     def verdicts(self) -> list[str]:
-        """Every breach, in words."""
+        """Run all checkers, and return the message of each violation."""
         return [breach for check in self.checks() for breach in check.breaches]

@@ -1,4 +1,4 @@
-"""Directed schedules: see `schedule`. `run_schedule` plays one as a seed has it, and judges what came of it."""
+"""Directed schedules: hand-written fault scenarios whose details vary with a seed. `run_schedule` runs one."""
 
 from functools import partial
 from random import Random
@@ -32,7 +32,7 @@ SCHEDULES: dict[str, Schedule] = {
 
 
 def run_schedule(name: str, seed: int) -> Report:
-    """Play this one of SCHEDULES as the seed has it. Always returns: what went wrong is in the report."""
+    """Run the named schedule with `seed`. Failures are returned in the report instead of being raised."""
     schedule = SCHEDULES[name]
     report = Report(seed=seed, settings=schedule.settings(Random(f"{seed}/{name}")), fault_seconds=0)
     return simulated(report, partial(_play, schedule, report))

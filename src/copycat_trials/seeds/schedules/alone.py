@@ -1,7 +1,7 @@
-"""A leader is cut off together with a client that writes on, and people ask it alone what there is.
+"""A schedule that partitions the leader with a writing client, and sends stale reads to both sides.
 
-What that client writes is in the leader's log, and never committed. So it must not be shown; and the leader must
-say that it has been alone, also when it has started again.
+That client's writes enter the leader's log but are never committed, so no read may show them. The leader must also
+report how long it has been isolated, even after a restart.
 """
 
 import asyncio
@@ -16,31 +16,31 @@ from copycat_trials.seeds.settings import Settings
 from copycat_trials.workload.ledger import Ledger
 from copycat_trials.workload.reads import ReadsWork, look_alone
 
-NEAR, FAR = "near", "far"  # a client that is cut off with the leader, and another
+NEAR, FAR = "near", "far"
 LOOKS = 12
 PAUSE_SECONDS = 0.25
 
 
 class StaleCopycat(CopycatClient):
-    """Reads what one member has."""
+    """A client that reads the possibly stale state of a single member."""
 
     _session_class: type[RaftClient] = StaleClient
     _session: StaleClient
 
     @property
     def age(self) -> float | None:
-        """Seconds for which something may be missing in the latest answer; None: that is not known."""
+        """How many seconds of writes the latest response may be missing, or None if that is unknown."""
         age_ms = self._session.seen.age_ms
         return None if age_ms is None else age_ms / 1000
 
 
 def settings(chooser: Random) -> Settings:
-    """Three members with the usual times, and two clients that write and read."""
+    """Draw the settings: three members with default timeouts, and two clients that write and read."""
     return settings_of(work=(ReadsWork.path,), pace=0.2, snapshot_log_size=chooser.choice((2 << 10, 32 << 20)))
 
 
 async def play(scene: Scene) -> None:
-    """Cut the leader off, and ask each side what it has."""
+    """Partition the leader, and send stale reads to the leader and to a follower."""
     cluster = scene.cluster
     leader = await cluster.elected()
     others = scene.others(leader)
@@ -57,7 +57,7 @@ async def play(scene: Scene) -> None:
 
 
 async def _look(scene: Scene, name: str, member: str) -> None:
-    """Ask this member again and again, whatever comes of it."""
+    """Send a series of stale reads to `member` from the client host `name`, ignoring errors."""
     cluster = scene.cluster
     work = scene.workload.works[ReadsWork.path]
     transport = cluster.network.transport(cluster.hosts[name])
@@ -66,7 +66,7 @@ async def _look(scene: Scene, name: str, member: str) -> None:
             async with StaleCopycat([cluster.nodes[member].member], transport=transport, timeout=1.0) as alone:
                 ledger: Ledger = await alone.get(ReadsWork.path, Ledger)
                 await look_alone(work, ledger, lambda alone=alone: alone.age)  # type: ignore[misc]  # binds it
-        except CopycatError:  # it has just started, or has only an early snapshot
+        except CopycatError:  # the member has just started, or has only an early snapshot
             pass
         await asyncio.sleep(PAUSE_SECONDS)
 

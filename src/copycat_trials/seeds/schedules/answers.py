@@ -1,6 +1,6 @@
-"""Answers are lost until the session is over that waits for them, though its commands arrived.
+"""A schedule in which a client's commands arrive, but the responses are lost until its session has expired.
 
-So the client cannot know what became of them. It must not say that they were not applied, nor send them again.
+The client cannot know the outcome of these commands. It must neither report them as not applied, nor resend them.
 """
 
 import asyncio
@@ -14,13 +14,13 @@ LOSSES = 2
 
 
 def settings(chooser: Random) -> Settings:
-    """Three members with the usual times, and clients with short sessions that write much."""
+    """Draw the settings: three members with default timeouts, and write-heavy clients with short sessions."""
     work = chooser.sample(("ledger", "map", "counter", "value", "queue"), 3)
     return settings_of(work=tuple(work), session_timeout=1.0, pace=0.1)
 
 
 async def play(scene: Scene) -> None:
-    """Let one client hear nothing for longer than its session lasts, again and again."""
+    """Repeatedly block all traffic to one client for longer than its session timeout."""
     cluster = scene.cluster
     await cluster.elected()
     await scene.begin(CLIENTS)

@@ -1,7 +1,7 @@
-"""A member's directory is put back to an older copy, while its leader is away, comes back, or dies.
+"""A schedule that rolls a member's data directory back while its leader is partitioned, returns or crashes.
 
-What the member has forgotten may be entries, a vote, or a term in which another led. When it starts it can reach a
-leader who knows that it lacks something, though not what came later.
+The member may lose log entries, a vote, or a term in which another member was the leader. After its restart, it can
+reach a leader that detects the loss, but that may not know about later terms.
 """
 
 import asyncio
@@ -13,24 +13,27 @@ from copycat.testing.simulator.cluster import SimulationError
 from copycat_trials.seeds.schedules.schedule import Scene, Schedule, settings_of
 from copycat_trials.seeds.settings import Settings
 
-OLD, NEW = "client-1", "client-2"  # a client of the old leader, and one of the others
+OLD, NEW = "client-1", "client-2"
 MORE_SECONDS = 30.0
 
 
 def settings(chooser: Random) -> Settings:
-    """Three members: of them, one that has forgotten and one that is late are a majority."""
+    """Draw the settings: three members, so that a rolled-back member and a lagging member form a quorum."""
     return settings_of(work=("map", "reads"), snapshot_log_size=chooser.choice((8 << 10, 32 << 20)))
 
 
 async def play(scene: Scene) -> None:
-    """Put one back after a successor was elected, or before its leader dies."""
+    """Roll a member back, either after a new leader was elected or just before the leader crashes."""
     await scene.begin((OLD, NEW))
     await (_forget_a_term if scene.likely(0.7) else _forget_what_one_knows)(scene)
 
 
 async def _forget_a_term(scene: Scene) -> None:
-    """The leader is suspended or cut off, and the others elect one of them and go on. One of these two is put back to
-    before that. The other is away when the old leader returns."""
+    """Roll a member back to before an election in which it took part.
+
+    The leader is partitioned and usually paused, and the other two members elect a new leader. One of them is then
+    rolled back, and the other is usually partitioned when the old leader returns.
+    """
     cluster = scene.cluster
     old = await cluster.elected()
     back, other = scene.others(old)
@@ -38,7 +41,8 @@ async def _forget_a_term(scene: Scene) -> None:
     files = cluster.nodes[back].copy()
     copied = _raft(scene, back).log.last_index
     await asyncio.sleep(scene.seconds(0.5, 1.5))
-    # Else only the member that will be away could know of the loss: an exception of docs/topics/durability.md.
+    # Wait until the old leader can detect the loss. Otherwise only the partitioned member could, which is a documented
+    # limitation; see docs/topics/durability.md.
     await cluster.until(
         lambda: acknowledgements(_raft(scene, old))[back].match_index > copied, MORE_SECONDS, "it to acknowledge more"
     )
@@ -66,8 +70,11 @@ def _raft(scene: Scene, name: str) -> Raft:
 
 
 async def _forget_what_one_knows(scene: Scene) -> None:
-    """One member is cut off, and the leader commits with the other alone. That one is put back, and hears of it. Then
-    the leader loses power, and the two that are left have too little to elect anybody."""
+    """Roll back the only follower that has the latest committed entries, and then crash the leader.
+
+    The other follower is partitioned until the crash. The rolled-back member learns of its loss from the leader, so the
+    two remaining members must not elect a leader.
+    """
     cluster = scene.cluster
     leader = await cluster.elected()
     back, other = scene.others(leader)
@@ -77,7 +84,8 @@ async def _forget_what_one_knows(scene: Scene) -> None:
     await asyncio.sleep(scene.seconds(0.5, 2))
     cluster.put_back(back, files)
     cluster.start(back)
-    await asyncio.sleep(scene.seconds(0.1, 0.3))  # before it has everything again; no other member could tell it
+    # Long enough to learn of the loss from the leader, but not to catch up.
+    await asyncio.sleep(scene.seconds(0.1, 0.3))
     cluster.crash(leader, power=True)
     mend()
     await asyncio.sleep(scene.seconds(1, 5))

@@ -1,6 +1,6 @@
-"""All links are slow for a moment, and quick again. Later a leader sends much, and is cut off.
+"""A schedule with a brief latency spike on all links, after which the leader is partitioned during a large write.
 
-This is judged while it is cut off: it must step down soon, whatever it was sending, so that its clients look elsewhere.
+The partitioned leader must step down soon, regardless of the data in flight, so that its clients find the new leader.
 """
 
 import asyncio
@@ -13,19 +13,22 @@ from copycat.testing.simulator.network import LinkRule
 from copycat_trials.seeds.schedules.schedule import Scene, Schedule, settings_of
 from copycat_trials.seeds.settings import Settings
 
-USUAL = (0.004, 0.006)  # seconds from one member to another, as between two data centres
+USUAL = (0.004, 0.006)  # one-way, in seconds, as between two data centres
 WRITER = "writer"
 VALUE_BYTES = (200_000, 900_000)
 
 LEADS_TIMEOUTS = 5
-"""For so many election timeouts a leader may go on that is cut off: one without a sign of life, and as long as what it
-was sending may take on a slow link, which is assumed until a link has shown more."""
+"""The number of election timeouts within which a partitioned leader must step down.
+
+This allows one timeout without a response, plus the time that the data in flight could take on a slow link. A leader
+assumes that a link is slow until it has measured otherwise.
+"""
 ANSWER_SECONDS = 5.0
-"""Within this a client that reaches all members has its answer: the old leader steps down, and another was elected."""
+"""The time within which a client that can reach all members must get its response, including a new election."""
 
 
 def settings(chooser: Random) -> Settings:
-    """Three or five members with the usual times."""
+    """Draw the settings: three or five members with default timeouts."""
     return settings_of(
         members=chooser.choice((3, 3, 5)),
         clients=1,
@@ -37,7 +40,7 @@ def settings(chooser: Random) -> Settings:
 
 
 async def play(scene: Scene) -> None:
-    """Delay everything, forget it, write much, cut, and judge."""
+    """Cause a latency spike, restore the latency, start a large write, partition the leader, and check the result."""
     cluster = scene.cluster
     leader = await cluster.elected()
     others = scene.others(leader)
@@ -52,7 +55,7 @@ async def play(scene: Scene) -> None:
     await asyncio.sleep(scene.seconds(1, 10))
     mend()
     if cluster.leader() != leader:
-        return  # the delays were taken for its death, as they may be
+        return  # the latency spike caused an election, which is allowed
     sent = cluster.run_on(WRITER, _put(values, round(scene.seconds(*VALUE_BYTES))))
     await asyncio.sleep(scene.seconds(0.001, 0.02))
     cluster.partition([leader], others, refusing=scene.likely(0.5))
@@ -70,7 +73,7 @@ async def _put(values: DistributedMap[str, bytes], size: int) -> None:
 
 
 async def _judge(scene: Scene, leader: str, sent: "asyncio.Task[None]") -> None:
-    """34, while the leader is cut off: it steps down, and its client is answered."""
+    """Check that the partitioned leader steps down, and that its client's write completes (invariant 34)."""
     cluster = scene.cluster
     server = scene.cluster.nodes[leader].server
     seconds = LEADS_TIMEOUTS * scene.settings.election_timeout_ms / 1000

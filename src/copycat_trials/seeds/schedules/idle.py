@@ -1,8 +1,11 @@
-"""Clients leave, and nothing is written for a minute. Leaders die meanwhile, and what has a time to live ends in time:
-late by as long as there was no leader, and by about a heartbeat; by half a second more if a member leads that has
-started again. So does all that rests on timers.
+"""Schedules that check timers in an idle cluster, and the cost of mass expiry.
 
-In a second schedule very much ends at one moment, and the steps of each turn of a member are counted.
+In the first schedule, the clients disconnect, nothing is written for a minute, and leaders crash. Time-to-live entries
+and all other timers must still fire on time. They may be late by the time without a leader plus about one heartbeat,
+and by another half second if a restarted member becomes the leader.
+
+In the second schedule, many entries expire at once, and the work in each of the leader's event-loop iterations is
+counted.
 
 Source: docs/decisions/0004-logical-log-time.md.
 """
@@ -21,17 +24,17 @@ from copycat_trials.seeds.schedules.schedule import Scene, Schedule, settings_of
 from copycat_trials.seeds.settings import Settings
 
 USER = "user"
-ENTRIES = 3  # of each kind
+ENTRIES = 3
 LIFE_SECONDS = (5.0, 50.0)
-PAUSE_SECONDS = (10.0, 25.0)  # between two misfortunes
+PAUSE_SECONDS = (10.0, 25.0)
 DOWN_SECONDS = (0.1, 3.0)
-LATE_SECONDS = 1.0  # a heartbeat, and what it takes to commit an entry while others start
-KEPT_SECONDS = 0.5  # more, if a member leads that has started again: so often the time is written down
+LATE_SECONDS = 1.0  # a heartbeat, plus the time to commit an entry while other members start
+KEPT_SECONDS = 0.5  # the extra allowance for a restarted leader, which is the interval at which log time is persisted
 LOOK_SECONDS = 0.1
 
 
 def settings(chooser: Random) -> Settings:
-    """Three members with the usual times."""
+    """Draw the settings: three members with default timeouts."""
     return settings_of(
         work=("map",),
         snapshot_log_size=chooser.choice((2 << 10, 32 << 20)),
@@ -39,7 +42,7 @@ def settings(chooser: Random) -> Settings:
 
 
 async def play(scene: Scene) -> None:
-    """Write what will end, leave, and let members die until all has ended."""
+    """Write entries with timers, disconnect the client, and crash members until all timers have fired."""
     cluster = scene.cluster
     client = await cluster.client(USER, session_timeout=scene.settings.session_timeout)
     entries = await client.create("entries", DistributedMap[int, str])
@@ -62,7 +65,7 @@ async def play(scene: Scene) -> None:
 
 
 async def _let_members_die(scene: Scene) -> None:
-    """The leader, or one after another, or all at once."""
+    """Repeatedly crash and restart the leader, each member in turn, or all members at once."""
     cluster = scene.cluster
     while True:
         await asyncio.sleep(scene.seconds(*PAUSE_SECONDS))
@@ -76,10 +79,10 @@ async def _let_members_die(scene: Scene) -> None:
 
 
 async def _watch(cluster: SimulatedCluster, ends: list[float]) -> None:
-    """24: of the timers that a leader knows, none may be left whose end is longer ago than it may be."""
+    """Wait until all timers have fired, and check that none is later than allowed (invariant 24)."""
     late = LATE_SECONDS
     leader = cluster.nodes[cluster.leader()].host
-    known = {node.host for node in cluster.nodes.values()}  # another one after each start
+    known = {node.host for node in cluster.nodes.values()}  # each start creates a new host
     while True:
         node = cluster.nodes[cluster.leader()]
         driver = node.server.driver if node.server is not None else None
@@ -88,7 +91,7 @@ async def _watch(cluster: SimulatedCluster, ends: list[float]) -> None:
         else:
             if node.host is not leader:
                 if node.host not in known:
-                    late += KEPT_SECONDS  # it has started since, and knew the time of the latest entry alone
+                    late += KEPT_SECONDS  # a restarted member knows only the time of its latest entry
                 leader = node.host
                 known = {each.host for each in cluster.nodes.values()}
             left = len(driver.executor.context.timers)
@@ -105,11 +108,17 @@ IDLE = Schedule(about="nothing is written for a minute, and leaders die", settin
 
 MASS = 8_000
 STEPS_MAX = 150_000
-"""Of one turn: some 10 ms. Three blocks with all their timers take less, and a mass in one piece takes more."""
+"""The maximum number of Python lines in one event-loop iteration of the leader, which is about 10 ms.
+
+Three blocks with all their timers take fewer lines, and expiring all entries at once takes more.
+"""
 
 
 async def end_masses(scene: Scene) -> None:
-    """47: entries whose time ends together, those of a client that vanishes, and those that are cleared."""
+    """Check that mass removals are atomic to clients and incremental on the leader (invariant 47).
+
+    The removals are entries that expire together, ephemeral entries of a crashed client, and a cleared map.
+    """
     cluster = scene.cluster
     owner, user = [await cluster.client(name, session_timeout=scene.seconds(1, 2)) for name in ("owner", USER)]
     owned = await owner.create("owned", DistributedMap[int, int])

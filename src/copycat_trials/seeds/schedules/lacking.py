@@ -1,6 +1,6 @@
-"""A member is upgraded to a release whose class lacks a command that others call: it halts, and computes nothing else.
+"""A schedule that upgrades a member to a release whose state machine lacks a command that clients use.
 
-When it has the right class again, it continues, and has what it missed.
+The member must halt instead of computing a different state. Once it has the correct class again, it must catch up.
 """
 
 from random import Random
@@ -15,13 +15,13 @@ from copycat_trials.workload.slow_commands import SlowMachine
 
 HALTING_SECONDS = 20.0
 LACKS = "lacks it"
-"""What a member says that halts for this."""
+"""A fragment of the error with which a member halts when its state machine lacks a command."""
 
 
 class LaterLedgerMachine(LedgerMachine, name="copycat.testing.ledger", version=1):
-    """A release without the command that appends."""
+    """A faulty release of LedgerMachine that lacks the append command."""
 
-    __qualname__ = LedgerMachine.__qualname__  # states are compared with their names
+    __qualname__ = LedgerMachine.__qualname__  # state comparisons include the class name
 
     def configure(self, executor: Executor) -> None:
         self._executor = executor
@@ -29,12 +29,12 @@ class LaterLedgerMachine(LedgerMachine, name="copycat.testing.ledger", version=1
 
 
 def settings(chooser: Random) -> Settings:
-    """With snapshots now and then, from which the member begins."""
+    """Draw the settings. Some seeds take frequent snapshots, so that the member restarts from a snapshot."""
     return settings_of(work=("ledger", "map"), snapshot_log_size=chooser.choice((2 << 10, 32 << 20)))
 
 
 async def play(scene: Scene) -> None:
-    """Upgrade one member, which may lead, to that release, and then to the right one."""
+    """Upgrade a random member to the faulty release, wait for it to halt, and then install the correct release."""
     cluster = scene.cluster
     await scene.begin(("ann", "bob"))
     await cluster.until(lambda: scene.workload.counts.ok > scene.chooser.randrange(5, 30), 60, "some work")

@@ -1,7 +1,7 @@
-"""Leaders die while a majority is well, and another must lead soon.
+"""A schedule that crashes leaders while a quorum is healthy, and checks that a new leader is elected quickly.
 
-It must not matter that a member was away while others were elected, that one still lacks much, or that as many are dead
-as may be.
+That must hold even if a member missed several elections, is still catching up, or the largest possible minority is
+down.
 """
 
 import asyncio
@@ -18,8 +18,10 @@ from copycat_trials.seeds.schedules.schedule import Scene, Schedule, settings_of
 from copycat_trials.seeds.settings import Settings
 
 TIMEOUTS_MAX = 6
-"""For so many election timeouts there may be no leader: one or two until the death is noticed, and an election in
-vain."""
+"""The longest allowed time without a leader, in election timeouts.
+
+It allows one or two timeouts to detect the crash, and one failed election.
+"""
 PATIENCE_SECONDS = 60.0
 LOOK_SECONDS = 0.005
 NARROW = LinkRule(latency=(0.001, 0.002), bytes_per_second=1_000_000.0)
@@ -28,7 +30,7 @@ VALUE = "." * 2000
 
 
 def settings(chooser: Random) -> Settings:
-    """Three to seven members with the usual times."""
+    """Draw the settings: three to seven members with default timeouts."""
     return settings_of(
         members=chooser.choice((3, 3, 5, 7)),
         session_timeout=10.0,
@@ -38,7 +40,7 @@ def settings(chooser: Random) -> Settings:
 
 
 async def play(scene: Scene) -> None:
-    """Members die one after another; or one that was away is back when its leader dies."""
+    """Crash the leader while a follower catches up, or in larger clusters crash several leaders in turn."""
     if scene.settings.members == 3:
         await _return_and_lose_the_leader(scene)
     else:
@@ -46,15 +48,14 @@ async def play(scene: Scene) -> None:
 
 
 async def _lose_a_minority(scene: Scene) -> None:
-    """Each leader dies, until no more may."""
+    """Crash each new leader in turn, until only a bare quorum is left."""
     for _ in range((scene.settings.members - 1) // 2):
         await asyncio.sleep(scene.seconds(0.2, 3))
         await replaced(scene)
 
 
 async def _return_and_lose_the_leader(scene: Scene) -> None:
-    """One is away while the others change places. It is back, and still lacks some of what was written, when the leader
-    dies."""
+    """Keep a follower down through several leadership transfers, and crash the leader while it catches up."""
     cluster = scene.cluster
     away = scene.others(await cluster.elected())[0]
     client = await cluster.client("writer", session_timeout=60)
@@ -83,25 +84,28 @@ async def _write(values: DistributedMap[int, str], key: int) -> None:
 
 
 def is_led(raft: Raft) -> bool:
-    """Whether this member has won an election. It may be ready later, if others lack much."""
+    """Return whether the member has won an election, even if it is not yet ready to serve requests."""
     return raft.is_leader
 
 
 def is_ready(raft: Raft) -> bool:
-    """Whether it answers, too."""
+    """Return whether the member is the leader and is ready to serve requests."""
     return raft.is_ready
 
 
 async def replaced(scene: Scene, leads: Callable[[Raft], bool] = is_led) -> None:
-    """Let the leader die, with its process or its machine, and wait for another."""
+    """Crash the leader's process or machine, and wait for a new leader."""
     cluster = scene.cluster
     cluster.crash(await cluster.elected(), power=scene.likely(0.5))
     await wait_for_another(scene, leads, list(cluster.nodes))
 
 
 async def wait_for_another(scene: Scene, leads: Callable[[Raft], bool], names: list[str]) -> None:
-    """The leader has just been lost: wait until one of these leads, and note how long that takes. Raises
-    SimulationError if it is too long."""
+    """Wait until one of the named members satisfies `leads`, and record how long there was no leader.
+
+    Raises:
+        SimulationError: If the outage lasts longer than LEADERLESS_TIMEOUTS_MAX election timeouts.
+    """
     cluster = scene.cluster
     lost = cluster.loop.now
 

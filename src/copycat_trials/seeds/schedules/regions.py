@@ -1,7 +1,7 @@
-"""Members in three regions, 20 to 150 ms from one another and back, where one packet in a hundred is lost.
+"""A schedule with members in three regions, round-trip times of 20 to 150 ms, and 1 % packet loss.
 
-Leaders die, and a region is cut off. All members have one election timeout, which fits the longest distance, and all
-other times follow from it.
+Leaders crash, and a region is partitioned. All members use one election timeout, which suits the longest round trip,
+and derive their other timeouts from it.
 """
 
 import asyncio
@@ -14,29 +14,29 @@ from copycat_trials.seeds.schedules.outages import is_ready, replaced, wait_for_
 from copycat_trials.seeds.schedules.schedule import Scene, Schedule, settings_of
 from copycat_trials.seeds.settings import Settings
 
-NEAREST, FARTHEST = 0.02, 0.15  # seconds there and back
-TIMEOUT_MS = 750  # five times the farthest
+NEAREST, FARTHEST = 0.02, 0.15
+TIMEOUT_MS = 750  # five times the longest round trip
 REGIONS = 3
-LOST = 0.01  # of all packets
-REPEAT_SECONDS = 0.2  # at most so long after a round trip, it is sent again
+LOST = 0.01
+REPEAT_SECONDS = 0.2  # a lost packet is resent at most this long after one round trip
 CUT_SECONDS = (2.0, 6.0)
 CALM_SECONDS = 2.0
 
 
 def settings(chooser: Random) -> Settings:
-    """Three to seven members. Clients are near to all."""
+    """Draw the settings: three to seven members, with clients that have low latency to all of them."""
     return settings_of(TIMEOUT_MS, members=chooser.choice((3, 5, 7)), work=("map",))
 
 
 def link(there_and_back: float) -> LinkRule:
-    """One way of a link on which a message and its answer take so many seconds."""
+    """Return the rule for one direction of a lossy link with the given round-trip time."""
     way = there_and_back / 2
     repeat = (there_and_back, there_and_back + REPEAT_SECONDS)
     return LinkRule(latency=(0.95 * way, 1.05 * way), stall=LOST, stall_seconds=repeat)
 
 
 async def play(scene: Scene) -> None:
-    """Kill as many members as may die, and bring them back; then cut off a region."""
+    """Crash as many leaders as the cluster tolerates, restart them, and then partition the leader's region."""
     cluster = scene.cluster
     names = scene.others()
     regions = [names[number::REGIONS] for number in range(REGIONS)]
@@ -55,7 +55,7 @@ async def play(scene: Scene) -> None:
 
 
 async def _cut_off(scene: Scene, region: list[str]) -> None:
-    """The others elect a leader, who stays when the region is back."""
+    """Partition a region, and check that the other members elect a leader that survives the region's return."""
     cluster = scene.cluster
     others = scene.others(*region)
     mend = cluster.partition(region, others)

@@ -1,7 +1,7 @@
-"""Members start again as others: with shorter times, on a machine switched on later, or as the last that votes.
+"""A schedule that restarts members with shorter timeouts, with a lower uptime, or as the only remaining voter.
 
-What they had promised to their leader, and what it knows of their clocks, was of their life before. So this is where
-reads without a majority may be old: those by lease, and those that a follower answers.
+The leader lease that such a member granted, and the leader's knowledge of its clock, date from before the restart.
+Reads that do not contact a quorum could therefore be stale: lease reads, and reads that a follower serves.
 """
 
 import asyncio
@@ -17,7 +17,7 @@ from copycat_trials.seeds.schedules.schedule import Scene, Schedule, settings_of
 from copycat_trials.seeds.settings import Settings
 from copycat_trials.workload.reads import staleness_seconds
 
-READER, WRITER = "reader", "writer"  # a client of the member that will be alone, and one of the others
+READER, WRITER = "reader", "writer"  # the reader uses the member that will be isolated, and the writer the others
 PAUSE_SECONDS = 0.01
 READ_SECONDS = 1.0
 PATH = "growing"
@@ -25,23 +25,23 @@ KEY = "number"
 
 
 class GrowingNumber:
-    """A number that grows all the time, from `begin` to `end`: WRITER writes it, and what READER gets shows how old
-    answers are.
+    """Measures the staleness of reads, with one client that increments a number and another that reads it.
 
     Args:
-        level: of the reads.
-        limit: how long after the next number was acknowledged a read may begin that does not show it, in seconds.
+        level: The consistency level of the reads.
+        limit: The allowed staleness, in seconds: how long after a write's acknowledgement a read may start and still
+            miss it.
     """
 
     def __init__(self, cluster: SimulatedCluster, level: ConsistencyLevel, limit: float) -> None:
         self._cluster = cluster
         self._level = level
         self._limit = limit
-        self._acknowledged = [0.0]  # when each number was
+        self._acknowledged = [0.0]  # indexed by the written number
         self._oldest = 0.0
 
     async def begin(self) -> None:
-        """The two are connected, and go on by themselves from now on."""
+        """Connect the writer and the reader, and run them in the background."""
         for name, work in ((WRITER, self._write), (READER, self._read_on)):
             client = await self._cluster.client(name, session_timeout=60)
             number = await client.create(PATH, DistributedMap[str, int])
@@ -57,7 +57,7 @@ class GrowingNumber:
             await asyncio.sleep(PAUSE_SECONDS)
 
     async def _read_on(self, number: DistributedMap[str, int]) -> None:
-        """Without waiting for answers: some do not come while the reader is cut off."""
+        """Keep starting reads without awaiting them, because some reads hang while the reader is partitioned."""
         while True:
             self._cluster.run_on(READER, self._read(number))
             await asyncio.sleep(PAUSE_SECONDS)
@@ -72,7 +72,11 @@ class GrowingNumber:
             self._oldest = max(self._oldest, called - self._acknowledged[found + 1])
 
     def end(self) -> None:
-        """Both clients die. Raises SimulationError if an answer was too old."""
+        """Kill both clients, and check the greatest staleness that was observed.
+
+        Raises:
+            SimulationError: If a read was staler than the limit.
+        """
         self._cluster.crash(WRITER, READER)
         if self._oldest > self._limit:
             raise SimulationError(
@@ -85,7 +89,7 @@ DAY = 86_400.0
 
 
 def settings(chooser: Random) -> Settings:
-    """With long leases, of which half may be left when another leads; or the usual ones, as clocks are to be tried."""
+    """Draw either default timeouts, to test clocks, or leases long enough to outlast a new election by half."""
     if chooser.random() < 0.4:
         return settings_of(work=("map",))
     return settings_of(
@@ -98,7 +102,7 @@ def settings(chooser: Random) -> Settings:
 
 
 async def play(scene: Scene) -> None:
-    """One of the three, by what the cluster is like."""
+    """Run the restart scenario that fits the drawn cluster size and lease duration."""
     if scene.settings.members == 2:
         await _leave_the_last_voter(scene)
     elif scene.settings.lease_ms > 1000:
@@ -108,7 +112,7 @@ async def play(scene: Scene) -> None:
 
 
 async def _read_apart(scene: Scene, near: str, level: ConsistencyLevel, limit: float = 0.0) -> GrowingNumber:
-    """The reader is connected to this member alone, and the writer to the others."""
+    """Start a StalenessProbe whose reader can reach only the member `near`, and whose writer only the others."""
     scene.cluster.partition([READER], scene.others(near), refusing=True)
     scene.cluster.partition([WRITER], [near], refusing=True)
     number = GrowingNumber(scene.cluster, level, limit)
@@ -118,7 +122,7 @@ async def _read_apart(scene: Scene, near: str, level: ConsistencyLevel, limit: f
 
 
 async def _begin_with_shorter_times(scene: Scene) -> None:
-    """A leader is cut off, and the others start again with times that are a fraction of what they had promised."""
+    """Partition the leader, and restart its followers with timeouts far shorter than the lease they granted."""
     cluster = scene.cluster
     leader = await cluster.elected()
     others = scene.others(leader)
@@ -133,8 +137,10 @@ async def _begin_with_shorter_times(scene: Scene) -> None:
 
 
 async def _begin_on_a_newer_machine(scene: Scene) -> None:
-    """All machines have been up for days, and one member moves to another, whose clock is far behind. Later it is cut
-    off with a client."""
+    """Move a follower from a machine with days of uptime to a freshly booted machine, and then partition it.
+
+    The follower's monotonic clock thus jumps far back. The reader stays connected to that follower.
+    """
     cluster = scene.cluster
     for name in cluster.nodes:
         cluster.move(name, up=scene.seconds(1, 30) * DAY)
@@ -151,8 +157,10 @@ async def _begin_on_a_newer_machine(scene: Scene) -> None:
 
 
 async def _leave_the_last_voter(scene: Scene) -> None:
-    """Remove the leader of two members, and kill the other one before it has said that it knows. So the first still
-    leads, by a promise of the second, which is alone when it is back."""
+    """Remove the leader of a two-member cluster, and restart the follower before it acknowledges the change.
+
+    The old leader then still holds the follower's lease, while the follower restarts as the only voter.
+    """
     cluster = scene.cluster
     leader = await cluster.elected()
     last = scene.others(leader)[0]
@@ -166,7 +174,7 @@ async def _leave_the_last_voter(scene: Scene) -> None:
         every=0.0005,
     )
     cluster.partition([last], [leader], one_way=True)
-    await asyncio.sleep(scene.seconds(0.005, 0.05))  # by now its disk has it
+    await asyncio.sleep(scene.seconds(0.005, 0.05))  # time for the new configuration to reach its disk
     cluster.crash(last)
     cluster.start(last)
     await asyncio.sleep(scene.seconds(1, 3))

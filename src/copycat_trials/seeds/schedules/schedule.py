@@ -1,4 +1,4 @@
-"""A directed schedule: one kind of misfortune, in an order that chance seldom finds. Seeds vary its details."""
+"""The building blocks of directed schedules: fault sequences that random testing would seldom produce."""
 
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
@@ -13,39 +13,39 @@ from copycat_trials.workload.workload import Workload
 
 @dataclass(frozen=True, slots=True)
 class Scene:
-    """A cluster, its clients, what is left to chance in a schedule, and what it measures."""
+    """The state of one run of a schedule: its cluster, workload, random generator and measurements."""
 
     cluster: SimulatedCluster
     workload: Workload
     settings: Settings
     chooser: Random
-    outages: list[float]  # for how many seconds there was no leader, each time a leader was lost
+    outages: list[float]  # the duration of each period without a leader, in seconds
 
     def seconds(self, low: float, high: float) -> float:
-        """Or any number between them."""
+        """Return a random number between `low` and `high`, usually a duration."""
         return self.chooser.uniform(low, high)
 
     def likely(self, share: float) -> bool:
-        """Whether it happens, in this share of all cases."""
+        """Return True with the given probability."""
         return self.chooser.random() < share
 
     def others(self, *names: str) -> list[str]:
-        """The members but these, in any order."""
+        """Return the names of all members except `names`, in random order."""
         left = [name for name in self.cluster.nodes if name not in names]
         self.chooser.shuffle(left)
         return left
 
     async def begin(self, names: Iterable[str]) -> None:
-        """Clients begin their work, one after another."""
+        """Start the named clients and their workloads, one after another."""
         for name in names:
             await self.workload.begin(name, session_timeout=self.settings.session_timeout)
 
 
 def settings_of(election_timeout_ms: int = 500, **others: Any) -> Settings:
-    """With all times that follow from this one, as for a server to which no other is given.
+    """Create Settings whose heartbeat and lease are derived from the election timeout, as a server's defaults are.
 
     Args:
-        others: of Settings.
+        **others: Other fields of Settings.
     """
     config = RaftConfig(election_timeout_ms=election_timeout_ms)
     times = {"heartbeat_ms": config.heartbeat_ms, "lease_ms": config.lease_ms, "session_timeout": 5.0}
@@ -54,8 +54,12 @@ def settings_of(election_timeout_ms: int = 500, **others: Any) -> Settings:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Schedule:
-    """about: what happens, in a few words. settings: the cluster in which it does, as chance likes.
-    play: let it happen; raises SimulationError when something comes of it that must not.
+    """A hand-written fault scenario, whose details vary with the seed.
+
+    Attributes:
+        description: A short summary of the scenario.
+        settings: Draws the cluster's settings from a random generator.
+        play: Runs the scenario, and raises SimulationError if a check fails.
     """
 
     about: str
