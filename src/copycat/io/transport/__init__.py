@@ -1,4 +1,4 @@
-"""Carries opaque frames between members and clients: over TCP, or within one process."""
+"""Transports that carry opaque frames between members and clients: over TCP, Unix sockets, or within one process."""
 
 from typing import TYPE_CHECKING
 

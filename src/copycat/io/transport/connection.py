@@ -1,11 +1,12 @@
-"""The connection that all transports share: hello, batches, back-pressure, and the end.
+"""The connection class that all transports share: handshake, batching, back-pressure and shutdown.
 
-`FramedConnection` is an asyncio protocol. So the same code runs over a socket, over TLS, and over the pipe between two
-event loops of one process. A connection passes through stages, and the function in `_deliver` is the present one.
-`_greet` expects the hello. On the side that dialled, `_hold` keeps frames until `connect` has returned. Then comes the
-user's own handler. So a batch of frames on an open connection costs one decoding and one call.
+`FramedConnection` is an asyncio protocol, so the same code runs over a socket, over TLS, and over an in-process pipe
+between two event loops. A connection goes through stages, and `_deliver` is the frame handler of the current stage.
+`_handle_handshake` expects the peer's hello. On the client side, `_buffer_frames` then holds frames until `connect` has
+returned. After that, the user's own handler is called directly, so a batch of frames on an open connection costs only
+one decoding pass and one call.
 
-User code (handlers, callbacks, `accept`) may raise anything. That ends only its own connection.
+An exception from user code (handlers, callbacks or `accept`) affects only its own connection.
 """
 
 import asyncio
@@ -42,57 +43,65 @@ from copycat.util.open_files import forget, keep_from_children
 
 _log = logging.getLogger(__name__)
 
-# `writable` turns False here: several socket buffers, so that a reader at full speed never notices.
+# Above this size, `writable` becomes False. It is several socket buffers, so a fast reader never triggers it.
 WRITE_HIGH = 1024 * 1024
 WRITE_LOW = 256 * 1024
 READ_BYTES = 96 * 1024
-# How long an orderly close may take before it is an abort: a peer that does not read must not hold us.
+# A graceful close is aborted after this time, so that a peer that does not read cannot hold the connection open.
 CLOSE_GRACE = 5.0
 REFUSAL_TEXT_MAX = 1000
 
 DELAY_SECONDS = 0.1
-"""So long what is sent next may wait for what is under way: little for a session, and much for an event loop."""
+"""The target time that a new frame may wait behind data already in flight.
+
+It is short compared with a session timeout, and long compared with an event-loop iteration.
+"""
 
 HURRIED_DELAY_SECONDS = 0.025
-"""The same while small frames pass large ones, because each call of their senders waits so long; on a long link a
-third of its own delay."""
+"""The lower queueing-delay target that applies while small frames are overtaking large frames.
+
+Each small request waits this long. On a high-latency link, the target is a third of the link's own round-trip time.
+"""
 
 DRAIN_TRIPS, DRAIN_SHARE = 10, 0.7
-"""After so many round trips in a hurry, and PAUSE_SECONDS at least, one is made with so much of what fills the link."""
+"""While small frames are waiting, the send window is drained after this many round trips, and at most once per
+WINDOW_IDLE_RESET_SECONDS. For one round trip, it shrinks to this fraction of the amount that keeps the link busy."""
 
 BYTES_MIN = 16 << 10
 BYTES_FIRST = 64 << 10
 BYTES_MAX = 4 << 20
 
 MARK_BYTES, MARK_BYTES_MAX = 16 << 10, 64 << 10
-"""A mark follows an eighth of what may be under way, within these bounds."""
+"""The bounds for the number of bytes between two marks (flow-control pings), which is an eighth of the send window."""
 
 PAUSE_SECONDS = 1.0
-"""After which the link may be another one: it begins with BYTES_FIRST again, as TCP begins slowly."""
+"""The idle time after which the send window shrinks back to its initial size, as in TCP's slow start.
+
+The route may have changed while the connection was idle.
+"""
 
 NUMBERS = 1 << 32
 
 
 class Window:
-    """The limit for what is under way on a connection, so that what is sent next arrives soon.
+    """A congestion window that limits a connection's bytes in flight, so that an urgent frame is not delayed for long.
 
-    Between two programs lie buffers: of their systems, of routers, of a balancer. On a narrow link they hold seconds of
-    data, and nothing overtakes it: not even the word that a session lives. So a sender puts *marks* between its frames,
-    and the other side echoes each as soon as it has read so far. The time that takes tells how fast the link is. From
-    then on only so much is sent ahead as it carries in a moment, besides what it needs to be busy all the time.
+    Kernels, routers and load balancers all buffer data. On a slow link they can hold seconds of data, which nothing can
+    overtake, not even a session's keep-alive. The sender therefore inserts *marks* (numbered pings) between its frames,
+    and the peer echoes each mark as soon as it reads it. The round-trip time shows how fast the link is. The window
+    then allows enough data to keep the link busy, plus as much as the link can carry within a short target delay.
 
-    The link's own delay may have been measured while the other direction was full, or the other side busy. A window
-    that is always full would never show that. So while small frames wait for it, it is drained now and then.
+    The link's base round-trip time may have been measured while the reverse direction was congested, or the peer was
+    busy. A window that is always full would never reveal that. So while small frames are waiting, the window is
+    periodically shrunk to drain the buffers and measure again.
 
     Source: S. Shalunov and others, "Low Extra Delay Background Transport (LEDBAT)", RFC 6817, has the same aim.
 
-    Sizes are in bytes, times in seconds.
-
     Attributes:
-        size: how much may be under way.
-        heard: how much the other side has read so far.
-        round_trip: how long the latest mark took.
-        is_passed: to be set when a small frame goes before large ones.
+        size: The maximum number of bytes in flight.
+        acknowledged_bytes: The total number of bytes that the peer is known to have read.
+        round_trip: The round-trip time of the latest mark, in seconds.
+        small_frame_overtook: Set by the sender when a small frame overtakes queued large frames.
     """
 
     __slots__ = (
@@ -105,37 +114,41 @@ class Window:
         self.heard = 0
         self.round_trip = 0.0
         self._written = 0
-        self._marked = 0  # `_written` at the last mark
-        self._marks: deque[tuple[int, int, int, float]] = deque()  # number, written, under way and when
+        self._marked = 0  # `_written_bytes` when the last mark was sent
+        # For each mark without an echo: its number, the bytes written, the bytes in flight, and the send time.
+        self._marks: deque[tuple[int, int, int, float]] = deque()
         self._number = 0
         self._echoed_at = -inf
-        self._alone = inf  # how long a mark took when nothing else was under way; or less, if one did since
+        # The round-trip time of a mark on an idle link, or any shorter time that was measured since.
+        self._alone = inf
         self.is_passed = False
         self._hurried_until = self._drain_at = -inf
-        self._drained = -1  # `_written` when that was done last
+        self._drained = -1  # `_written_bytes` when the window was last drained
 
     @property
     def is_open(self) -> bool:
-        """Whether more may be sent."""
+        """Whether the bytes in flight are below the window size, so that more data may be sent."""
         return self._written - self.heard < self.size
 
     @property
     def is_awaited(self) -> bool:
-        """Whether some mark has no echo yet."""
+        """Whether the peer has yet to echo a mark (a flow-control ping) that was sent."""
         return bool(self._marks)
 
     @property
     def wants_mark(self) -> bool:
-        """Whether one should follow what was written. Without any on its way, a window that is full would stay so."""
+        """Whether a mark (a flow-control ping) should be sent after the bytes written so far.
+
+        A full window with no mark in flight always needs a mark, because only an echo can reopen it.
+        """
         unmarked = self._written - self._marked
         return unmarked >= self._interval or (unmarked > 0 and not self._marks and not self.is_open)
 
     def wrote(self, count: int) -> None:
-        """Note that so many bytes were written."""
         self._written += count
 
     def mark(self, now: float) -> int:
-        """A mark follows what was written. Returns its number."""
+        """Record that a mark (a flow-control ping) is being sent now, and return its sequence number."""
         if not self._marks and now > self._echoed_at + PAUSE_SECONDS:
             self._resize(min(self.size, BYTES_FIRST))
         self._number = (self._number + 1) % NUMBERS
@@ -144,10 +157,10 @@ class Window:
         return self._number
 
     def echoed(self, number: int, now: float) -> None:
-        """The other side has read as far as this mark."""
+        """Handle the peer's echo of a mark: acknowledge the bytes before it, and resize the window from its RTT."""
         marks = self._marks
         if all(number != each for each, _, _, _ in marks):
-            return  # it is no mark of this side
+            return  # ignore an unknown mark
         each, written, under_way, since = marks.popleft()
         while each != number:
             each, written, under_way, since = marks.popleft()
@@ -155,7 +168,7 @@ class Window:
         self._echoed_at = now
         self.round_trip = took = max(now - since, 1e-6)
         if took < (1 + DRAIN_SHARE) / 2 * self._alone:
-            self._drain_at = now  # the link may be shorter still
+            self._drain_at = now  # the base round-trip time may be lower still, so drain again
         if under_way < 2 * MARK_BYTES or took < self._alone:
             self._alone = took
         if self.is_passed:
@@ -164,15 +177,15 @@ class Window:
         is_hurried = now < self._hurried_until
         delay = min(max(HURRIED_DELAY_SECONDS, self._alone / 3), DELAY_SECONDS) if is_hurried else DELAY_SECONDS
         allowed = self._alone + delay
-        carried = int(under_way * allowed / took)  # in the time that is allowed
+        carried = int(under_way * allowed / took)  # bytes that the link carries in `allowed` seconds
         if written <= self._drained:
-            return  # it says nothing about the window as it is now
+            return  # the mark was sent before the last drain
         if is_hurried and now >= self._drain_at and self._alone > HURRIED_DELAY_SECONDS:
             self._drain_at, self._drained = now + max(PAUSE_SECONDS, DRAIN_TRIPS * allowed), self._written
             self._resize(max(BYTES_MIN, int(DRAIN_SHARE * min(self.size, self.size * self._alone / took))))
         elif took > allowed and under_way >= MARK_BYTES:
             self._resize(max(BYTES_MIN, min(self.size, carried)))
-        elif 2 * under_way >= self.size:  # else it only says that little was sent
+        elif 2 * under_way >= self.size:  # grow only if at least half of the window was used
             self._resize(min(max(self.size, carried), 2 * self.size, BYTES_MAX))
 
     def _resize(self, size: int) -> None:
@@ -181,10 +194,10 @@ class Window:
 
 
 def with_short_reads(transport: asyncio.BaseTransport) -> asyncio.Transport:
-    """The same, which from now on asks its socket for READ_BYTES at a time.
+    """Limit the transport's socket reads to READ_BYTES each, and return the transport.
 
-    Transports of asyncio ask for 256 KiB. So much memory is mapped and unmapped for each read, and that takes ten times
-    as long as to read the few hundred bytes that have come. Those of uvloop have a buffer.
+    By default, asyncio reads 256 KiB at a time. Mapping and unmapping that much memory for each read takes ten times as
+    long as reading a typical few hundred bytes. uvloop reuses a buffer, and needs no limit.
     """
     if hasattr(transport, "max_size"):
         transport.max_size = READ_BYTES
@@ -192,7 +205,7 @@ def with_short_reads(transport: asyncio.BaseTransport) -> asyncio.Transport:
 
 
 class FramedConnection(asyncio.Protocol):
-    """A `Connection` over any asyncio transport. With `accept` it is the listener's side, else the dialler's."""
+    """A `Connection` over any asyncio transport: the server side if `accept` is given, otherwise the client side."""
 
     def __init__(
         self,
@@ -211,69 +224,74 @@ class FramedConnection(asyncio.Protocol):
         self.is_closed = False
         self.is_established = False
         self.writable = True
-        self._is_full = False  # the transport below
-        self.received_bytes = 0  # so far, frames that are not whole yet included
-        self.window: Window | None = None  # if the other side takes frames in parts, and echoes marks
+        self._is_full = False  # the asyncio transport has paused writing
+        self.received_bytes = 0  # includes incomplete frames
+        self.window: Window | None = None  # set if the peer supports fragments and marks
         self._group = group
         self._loop = group.loop
         self._handler = handler
         self._deliver: FrameHandler = self._greet
         self._accept = accept
         self._hello = hello
-        self.max_frame = group.limits.max_frame  # the largest that can be sent, in bytes
+        self.max_frame = group.limits.max_frame  # in bytes
         self._max_buffered = group.limits.max_buffered
         self.decoder = FrameDecoder(self.max_frame)
         self._transport: asyncio.Transport | None = None
         self._opened: asyncio.Future[None] | None = group.loop.create_future() if accept is None else None
-        self._timer: asyncio.TimerHandle | None = None  # first the handshake's deadline, later the close's
+        self._timer: asyncio.TimerHandle | None = None  # the handshake timeout, and later the close timeout
         self._held: list[bytes] = []
         self._out: list[bytes] = []
         self._out_bytes = 0
-        self.is_to_be_flushed = False  # its group does so at the end of the turn
+        self.is_to_be_flushed = False  # the group flushes at the end of this loop iteration
         self._error: Exception | None = None
-        self.descriptor = -1  # of its socket, if there is one
+        self.descriptor = -1  # the socket's descriptor, or -1 if there is no socket
 
-    # What users call
+    # Methods for users of the connection
 
     @property
     def buffered_bytes(self) -> int:
         return self._out_bytes + (self._transport.get_write_buffer_size() if self._transport else 0)
 
     def replace_large(self, instead: Instead) -> None:
-        """Let a frame beyond `max_frame` not cost the connection: hand over what `instead` gives in its place."""
+        """Deliver the result of `handler` in place of an incoming frame over `max_frame`, instead of disconnecting."""
         self.decoder.instead = instead
 
     def send_ahead_little(self) -> None:
-        """The other side has said that it takes frames in parts, and echoes marks: from now on keep little between the
-        two, so that an urgent frame need not wait long."""
+        """Start limiting the bytes in flight with a send window, so that urgent frames are not delayed for long.
+
+        Call this once the peer has announced that it supports fragmented frames and echoes marks (flow-control pings).
+        """
         self.window = Window()
 
     @property
     def round_trip(self) -> float:
-        """The seconds that the other side took to echo the latest mark; 0 if it never did."""
+        """The most recently measured round-trip time to the peer, in seconds, or 0 if none has been measured."""
         return self.window.round_trip if self.window is not None else 0.0
 
     def ask(self) -> None:
-        """Have the other side say something, if it echoes marks."""
+        """Send a mark (a ping that the peer echoes), if the peer supports marks."""
         if self.window is not None and self._transport is not None and not self.is_closed:
             self._transport.write(encode_mark(self.window.mark(self._loop.time())))
 
     def send_part(self, frame: bytes, start: int, end: int) -> None:
-        """Write what `frame` has from `start` to `end`, now. The rest is to follow, in order; whole frames may be sent
-        in between, and no parts of another."""
+        """Write `frame[start:end]` immediately, as one fragment of a large frame.
+
+        The remaining fragments must follow in order. Whole frames may be sent in between, but fragments of another
+        frame may not.
+        """
         self.flush()
         if not self.is_closed:
             self._write_data(encode_part(frame, start, end), int(end >= len(frame)))
 
     def take_back(self) -> None:
-        """The rest of a frame of which parts were sent will not follow."""
+        """Notify the peer that a partly sent frame is cancelled, so that it discards the fragments received so far."""
         self.flush()
         if not self.is_closed:
             self._write_data(TAKEN_BACK, 0)
 
     @property
     def is_receiving(self) -> bool:
-        """Whether a frame has begun to arrive and is not whole yet."""
+        """Whether part of an incoming frame has arrived and the rest is still expected."""
         return self.decoder.is_partial
 
     def send(self, frame: bytes) -> None:
@@ -312,7 +330,7 @@ class FramedConnection(asyncio.Protocol):
 
     def flush(self) -> None:
         self.is_to_be_flushed = False
-        # Before the greeting is answered, frames wait: our hello must be the first thing the peer reads.
+        # Frames wait until the handshake is complete, because this side's hello must be the first thing the peer reads.
         if not self._out or not self.is_established or self.is_closed:
             return
         frames, self._out = self._out, []
@@ -320,7 +338,7 @@ class FramedConnection(asyncio.Protocol):
         self._write_data(encode_frames(frames), len(frames))
 
     def _write_data(self, data: bytes, count: int) -> None:
-        """Hand over the bytes of so many frames."""
+        """Write encoded `data` to the transport, and update the statistics and flow control. It has `count` frames."""
         if self._transport is None:
             return
         group = self._group
@@ -344,12 +362,12 @@ class FramedConnection(asyncio.Protocol):
         if self._transport is not None and not self.is_closed:
             try:
                 self._transport.resume_reading()
-            except OSError as error:  # the system has no room to watch it, so nothing would arrive any more
+            except OSError as error:  # the kernel cannot poll the socket, so no more data would arrive
                 self.abort(TransportError(f"{self.remote}: connection lost: {describe_error(error)}"))
 
     @property
     def carrier(self) -> asyncio.Transport | None:
-        """The transport that takes its bytes; None when there is none any more."""
+        """The underlying asyncio transport, or None if the connection is not connected."""
         return self._transport
 
     def close(self) -> None:
@@ -369,24 +387,31 @@ class FramedConnection(asyncio.Protocol):
             self._transport.abort()
 
     async def wait_open(self) -> None:
-        """Wait until the greeting is over, and `begin`. Raises: DialError, HandshakeError."""
+        """Wait for the handshake to complete, and then start delivering frames to the handler.
+
+        Raises:
+            DialError: If the connection fails during the handshake.
+            HandshakeError: If the server refuses the connection.
+        """
         await self.wait_greeted()
         self.begin()
 
     async def wait_greeted(self) -> None:
-        """Wait until the greeting is over. On the listener's side, return at once.
+        """Wait for the handshake to complete. On the server side, this returns immediately.
 
-        Raises: DialError, HandshakeError.
+        Raises:
+            DialError: If the connection fails during the handshake.
+            HandshakeError: If the server refuses the connection.
         """
         if self._opened is not None:
             await self._opened
 
     def begin(self) -> None:
-        """Hand over what arrives from the next turn on: after the task that awaits `connect` has heard of it."""
+        """Start delivering frames in the next event-loop iteration, after `connect` has returned to its caller."""
         self._loop.call_soon(self._release)
 
     def abandon(self) -> None:
-        """Give up a dial: abort without calling anybody back."""
+        """Cancel a connection attempt: abort the connection without reporting a handshake error."""
         if self._opened is not None:
             if self._opened.done() and not self._opened.cancelled():
                 self._opened.exception()  # so that asyncio does not report it as never retrieved
@@ -394,13 +419,13 @@ class FramedConnection(asyncio.Protocol):
         self.abort()
 
     def break_off(self, error: TransportError) -> None:
-        """The carrier of the bytes reports that the other side has closed: close in order."""
+        """Close the connection gracefully because of `error`, such as a TLS failure or a peer's protocol violation."""
         if isinstance(error, HandshakeError):
             self._end(error)
         else:
             self._fail(error, in_order=True)
 
-    # What asyncio calls
+    # asyncio protocol callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport = with_short_reads(transport)
@@ -412,7 +437,7 @@ class FramedConnection(asyncio.Protocol):
         if not self.remote:
             self.remote = describe_peer(transport.get_extra_info("peername"))
         group.connections[self] = None
-        if self.is_closed or group.is_closed:  # closed while this connection was on its way
+        if self.is_closed or group.is_closed:  # closed while the connection was being established
             transport.abort()
         elif self._accept is None:
             self._write_greeting(self._hello)
@@ -467,7 +492,7 @@ class FramedConnection(asyncio.Protocol):
         self._look_for_room()
 
     def _look_for_room(self) -> None:
-        """Tell if the connection is writable again."""
+        """Set `writable` and run the `on_writable` callbacks if the write buffer and the window have space again."""
         if self.writable or self._is_full or not (self.window is None or self.window.is_open):
             return
         self.writable = True
@@ -479,7 +504,7 @@ class FramedConnection(asyncio.Protocol):
                     _log.exception("on_writable callback failed for %s", self.remote, extra={"remote": self.remote})
 
     def connection_lost(self, exception: Exception | None) -> None:
-        forget(self.descriptor)  # it is closed next
+        forget(self.descriptor)  # asyncio closes the descriptor next
         self._release()
         self._cancel_timer()
         self._group.discard(self)
@@ -503,7 +528,7 @@ class FramedConnection(asyncio.Protocol):
                 callback(self, error)
             except Exception:
                 _log.exception("on_close callback failed for %s", self.remote, extra={"remote": self.remote})
-        # A closed connection may be kept for long by its owner; what it references should not be.
+        # The owner may keep a closed connection for a long time, so drop the references that it holds.
         self._deliver = self._handler = _ignore
         self._accept = None
         self._transport = None
@@ -567,7 +592,7 @@ class FramedConnection(asyncio.Protocol):
                 self.hand_over(held)
 
     def hand_over(self, frames: list[bytes]) -> None:
-        """Give frames that have arrived to the present stage."""
+        """Pass received frames to the current handler, and close the connection if the handler raises."""
         try:
             self._deliver(self, frames)
         except ProtocolError as error:
@@ -578,7 +603,7 @@ class FramedConnection(asyncio.Protocol):
             failure.__cause__ = error
             self.abort(failure)
 
-    # Writing and ending
+    # Writing and closing
 
     def _write_greeting(self, payload: bytes) -> None:
         if self._transport is None:
@@ -596,17 +621,18 @@ class FramedConnection(asyncio.Protocol):
         self._end(HandshakeError(text))
 
     def _fail(self, error: TransportError, *, in_order: bool = False) -> None:
-        """The peer broke the protocol: drop it, count it, say so once."""
+        """Close the connection after a protocol error by the peer, count the error, and report it once."""
         if self.is_closed:
             return
         self._group.protocol_errors += 1
         if self._opened is not None and not self._opened.done():
-            self._opened.set_exception(DialError(self.remote, str(error)))  # the dialler hears it; no log
+            # The caller of `connect` receives the error, so it is not logged.
+            self._opened.set_exception(DialError(self.remote, str(error)))
         else:
             self._group.complain(self.remote.rpartition(":")[0], self.remote, str(error))
         is_other_version = self._accept is not None and self.decoder.peer_version not in (None, VERSION)
         if is_other_version and self._transport is not None:
-            self._transport.write(PREAMBLE)  # it tells a Copycat of another version which one we speak
+            self._transport.write(PREAMBLE)  # let the peer see which wire version this side uses
             in_order = True
         if in_order:
             self._end(error)
@@ -614,7 +640,7 @@ class FramedConnection(asyncio.Protocol):
             self.abort(error)
 
     def _end(self, error: Exception | None) -> None:
-        """Close in order, within CLOSE_GRACE; what was written still leaves."""
+        """Close the connection gracefully, allowing CLOSE_TIMEOUT_SECONDS for written data to be sent."""
         self.is_closed = True
         self._error = error
         if error is not None and self._opened is not None and not self._opened.done():
@@ -644,7 +670,7 @@ class FramedConnection(asyncio.Protocol):
 
 
 def describe_peer(name: object) -> str:
-    """A socket's peer name as host:port, IPv6 in brackets."""
+    """Format a socket's peer address as `host:port`, with an IPv6 host in brackets."""
     if isinstance(name, tuple) and len(name) >= 2:
         host = str(name[0])
         port = name[1]
@@ -653,7 +679,7 @@ def describe_peer(name: object) -> str:
 
 
 def describe_error(error: BaseException) -> str:
-    """An exception from a socket in a few words, for lists."""
+    """Return a short description of a socket or TLS error, for use inside a longer message."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"TLS failed: {error.verify_message}"
     if isinstance(error, ssl.SSLError):
@@ -665,7 +691,8 @@ def describe_error(error: BaseException) -> str:
     if isinstance(error, ConnectionResetError):
         return "connection reset"
     if isinstance(error, OSError) and error.strerror:
-        # asyncio puts the call and its address in the place of the system's words. Those of names have other numbers.
+        # asyncio replaces the system's message with the call and its address, so look the message up by errno. DNS
+        # errors have their own numbering.
         if error.errno is not None and not isinstance(error, socket.gaierror):
             return os.strerror(error.errno).lower()
         return error.strerror.lower()
@@ -677,46 +704,52 @@ def _ignore(_: Connection, frames: list[bytes]) -> None:
 
 
 SHARE_BYTES = 256 * 1024
-"""So much each sender sends in a round. A frame that is larger leaves whole, and counts for as many rounds."""
+"""The number of bytes that each sender may send per round of the fair queue.
+
+A larger frame is sent whole, and uses up the sender's share for as many rounds as its size requires.
+"""
 
 AHEAD_BYTES = 16 * 1024
-"""So much each may send ahead of the lines, until the connection has had room again."""
+"""The number of bytes that each sender may send past the fair queue while the connection is not writable."""
 
 AHEAD_BYTES_MAX = 4 * 1024 * 1024
-"""And so much may wait within the connection by then, of all together."""
+"""The size of the connection's write buffer above which no sender may bypass the fair queue."""
 
 PART_BYTES = 16 * 1024
 
 
 class SenderLine:
-    """The frames that one sender has waiting."""
+    """The frames that one sender has waiting in a `FairQueue`."""
 
     __slots__ = ("credit", "frames", "sent", "size")
 
     def __init__(self) -> None:
         self.frames: deque[bytes] = deque()
         self.size = 0  # in bytes
-        self.credit = 0  # bytes it may send; below 0 after a large frame, until enough rounds have passed
-        self.sent = 0  # bytes of the first frame, which leaves in parts
+        self.credit = 0  # bytes that may be sent; negative after a large frame, until enough rounds have passed
+        self.sent = 0  # bytes of the first frame that were already sent as fragments
 
 
 class FairQueue:
-    """Many senders on one connection, none of which delays the others. Each has a name of the caller's choice.
+    """Multiplexes many senders on one connection, so that no sender can starve the others.
 
-    While the connection has room, frames are sent at once. Otherwise the frames of each sender wait in a line of their
-    own. Whenever there is room again, all lines move, by about as many bytes each. A sender of little does not wait: it
-    goes first.
+    Each sender is identified by a key that the caller chooses. While the connection is writable, frames are sent
+    immediately. Otherwise each sender's frames wait in their own queue. When the connection becomes writable again, the
+    queues are served round-robin, with about the same number of bytes each. A sender with little data bypasses the
+    queues.
 
-    What was written cannot be overtaken, and a megabyte needs eight seconds on a link of 1 Mbit/s. So a large frame
-    leaves in parts, if the other side takes them, and small ones pass in between. Of several large frames, one follows
-    the other.
+    Data that has been written cannot be overtaken, and one megabyte takes eight seconds on a 1 Mbit/s link. A large
+    frame is therefore sent in fragments if the peer supports that, and small frames are sent between the fragments.
+    Only one frame is fragmented at a time.
+
+    Call `send_waiting` whenever the connection becomes writable.
 
     Args:
-        together: so many bytes are worth a write before the turn of the loop is over. Call `send_waiting` whenever the
-            connection says that it is writable.
+        flush_bytes: The number of buffered bytes above which the connection is flushed immediately, instead of at the
+            end of the event-loop iteration.
 
     Attributes:
-        lines: of those that wait; empty while the connection has room.
+        sender_queues: The queue of each sender that has frames waiting. It is empty while the connection is writable.
     """
 
     def __init__(self, connection: Connection, *, together: int) -> None:
@@ -732,20 +765,20 @@ class FairQueue:
             self._window = connection.window
             self._share = self._whole_bytes = self._ahead_max = WHOLE_BYTES
         self.together = min(together, self._share)
-        self._begun: SenderLine | None = None  # whose first frame is leaving in parts
+        self._begun: SenderLine | None = None  # the queue whose first frame is partly sent
         self._ahead: dict[Hashable, int] = {}
 
     @property
     def size(self) -> int:
-        """Bytes that wait."""
+        """The total number of bytes waiting in all senders' queues."""
         return sum(line.size for line in self.lines.values())
 
     def passes(self, frame: bytes) -> bool:
-        """Whether this frame may be given to the connection itself, because it overtakes no other."""
+        """Return whether `frame` can be sent directly on the connection, without overtaking any queued frame."""
         return self._connection.writable and not self.lines and len(frame) <= self._whole_bytes
 
     def send(self, sender: Hashable, frames: list[bytes]) -> None:
-        """Send these frames, in order, after those this sender has sent before."""
+        """Send or queue `frames` in order, after any earlier frames from the same sender."""
         connection = self._connection
         size = sum(map(len, frames))
         line = self.lines.get(sender)
@@ -756,7 +789,7 @@ class FairQueue:
                 if size <= self._share or (len(frames) == 1 and size <= self._whole_bytes):
                     connection.send_many(frames)
                     if connection.buffered_bytes > self.together:
-                        connection.flush()  # so that `writable` knows
+                        connection.flush()  # this also updates `writable`
                     return
             elif (ahead := self._ahead.get(sender, 0) + size) <= AHEAD_BYTES and (
                 connection.buffered_bytes <= self._ahead_max
@@ -770,7 +803,7 @@ class FairQueue:
         self.send_waiting()
 
     def send_waiting(self) -> None:
-        """Send what waits, as far as there is room."""
+        """Send queued frames round-robin, for as long as the connection is writable."""
         connection = self._connection
         lines = self.lines
         if connection.writable:
@@ -786,8 +819,10 @@ class FairQueue:
                 lines[sender] = line
 
     def _take_share(self, line: SenderLine) -> list[bytes]:
-        """The frames that leave now; none when this sender had more than its share before, or the next one has to leave
-        in parts."""
+        """Remove and return the frames that a sender may send in this round.
+
+        The list is empty if the sender exceeded its share in an earlier round, or if its next frame must be fragmented.
+        """
         line.credit = min(line.credit + self._share, self._share)
         leaving = []
         while line.frames and line.credit > 0 and len(line.frames[0]) <= self._whole_bytes:
@@ -809,7 +844,7 @@ class FairQueue:
         connection.send_part(frame, start, end)
 
     def forget(self, sender: Hashable) -> list[bytes]:
-        """Send nothing more of what this sender has waiting; returns it."""
+        """Remove and return a sender's queued frames, and cancel its partly sent frame if it has one."""
         line = self.lines.pop(sender, None)
         if line is None:
             return []
@@ -819,6 +854,6 @@ class FairQueue:
         return list(line.frames)
 
     def forget_all(self) -> None:
-        """Send nothing more of what waits."""
+        """Discard the queued frames of all senders."""
         for sender in list(self.lines):
             self.forget(sender)

@@ -1,22 +1,23 @@
-"""Framing without I/O: bytes in, whole frames out.
+"""Encodes frames and decodes a byte stream into frames, without doing any I/O.
 
-On the wire, in each direction:
+The wire format in each direction is:
 
     preamble   magic b"CPYCAT", version u16            once
-    frame      length u32, crc32 u32, payload          again and again
+    frame      length u32, crc32 u32, payload          repeated
 
-Integers are big-endian; `length` and `crc32` are those of the payload. The first frame of the dialler is its hello.
-That of the listener is one status byte (ACCEPTED or REFUSED), then its hello or the reason as text. Later frames are
-opaque to this package.
+Integers are big-endian, and `length` and `crc32` describe the payload. The client's first frame is its hello. The
+server's first frame is one status byte (HANDSHAKE_ACCEPTED or HANDSHAKE_REFUSED), followed by its hello or by the
+reason as text. Later frames are opaque to this package.
 
-To a side that has said it takes them, a large frame may leave in parts, with other frames in between. The two highest
-bits of `length` say so: PART, and LAST for the last one. One frame at a time does; an empty part takes it back. Such a
-side also answers marks (`window`): both bits and no payload are one, with a number in the place of the checksum, and
-LAST alone is its echo.
+If the peer has announced support for it, a large frame may be sent in fragments, with other frames in between. The two
+highest bits of `length` indicate this: FRAGMENT_FLAG, and also LAST_FRAGMENT_FLAG on the last fragment. Only one frame
+is fragmented at a time, and an empty fragment cancels it. Such a peer also echoes *marks*, which are numbered pings for
+flow control. A mark has both bits set, no payload, and its number in place of the checksum. Its echo has only
+LAST_FRAGMENT_FLAG set.
 
-What arrives is not trusted. A length is accepted only up to a limit, which is small until both hellos have arrived.
-Memory grows with the bytes that came, never with the length announced. The first bytes tell what a stranger speaks,
-because "speaks HTTP, not Copycat" saves an hour that "bad magic" costs.
+Incoming data is untrusted. Frame lengths are limited, and the limit is small until the handshake is complete. Memory
+use grows with the bytes received, never with the announced length. The first bytes from a foreign client are used to
+identify its protocol, because "speaks HTTP, not Copycat" is much easier to debug than "bad magic".
 
 Source: protocol §10.6.
 """
@@ -36,16 +37,16 @@ ACCEPTED: Final = b"\x00"
 REFUSED: Final = b"\x01"
 
 MAX_FRAME: Final = 16 * 1024 * 1024
-# A stranger may make us hold this much before it has said who it is; a hello is a few hundred bytes.
+# The most that an unidentified peer can make this side buffer. A real hello is a few hundred bytes.
 MAX_GREETING: Final = 64 * 1024
 
 HEADER: Final = struct.Struct(">II")  # length, checksum
 HEADER_SIZE: Final = HEADER.size
 
-PART: Final = 1 << 31  # in the length: this is a part of a frame
-LAST: Final = 1 << 30  # and the last one
+PART: Final = 1 << 31  # set in the length field of a fragment
+LAST: Final = 1 << 30  # also set for the last fragment
 
-# A TLS alert is seven bytes and the shortest thing worth recognising: with fewer than seven, wait for more.
+# The shortest foreign message that is recognized is a TLS alert, of seven bytes. With fewer bytes, wait for more.
 _RECOGNISABLE: Final = 7
 _HTTP: Final = (
     *(b"GET ", b"HEAD ", b"POST ", b"PUT ", b"DELETE ", b"PATCH ", b"OPTIONS", b"CONNECT", b"TRACE ", b"PRI * "),
@@ -55,24 +56,27 @@ _TLS: Final = (b"\x16\x03", b"\x15\x03")  # handshake record (ClientHello), aler
 
 
 WHOLE_BYTES: Final = 64 * 1024
-"""To a side that takes parts, a larger frame leaves in parts, and a share is so much: 50 ms at 10 Mbit/s."""
+"""The size above which a frame is sent in fragments, if the peer supports that. It takes 50 ms at 10 Mbit/s.
 
-PART_MAX: Final = 1 << 20  # bytes of a part: what comes after it should not wait for long
+On such a connection, this is also each sender's share per round of the fair queue.
+"""
+
+PART_MAX: Final = 1 << 20  # keeps the wait short for frames behind a fragment
 
 HEAD_BYTES: Final = 64
-"""So much is kept of a frame that is passed over."""
+"""The number of leading bytes that are retained from an oversized frame while the rest is skipped."""
 
 Instead = Callable[[bytes, int, int], bytes | None]
-"""Given the first bytes of a frame that is too large, its size and the limit: the frame to hand over in its place."""
+"""A callback that returns a substitute for an oversized frame, given its leading bytes, its size and the limit."""
 
 
 def encode_frame(payload: bytes) -> bytes:
-    """One frame: header and payload. The caller checks the size limit."""
+    """Return `payload` with a frame header prepended. The caller must check the size limit."""
     return HEADER.pack(len(payload), zlib.crc32(payload)) + payload
 
 
 def encode_frames(payloads: list[bytes]) -> bytes:
-    """All frames in order, joined once, ready for a single write."""
+    """Encode each payload as a frame, and join the frames in order for a single write."""
     if len(payloads) == 1:
         return encode_frame(payloads[0])
     pack = HEADER.pack
@@ -86,35 +90,39 @@ def encode_frames(payloads: list[bytes]) -> bytes:
 
 
 def encode_part(frame: bytes, start: int, end: int) -> bytes:
-    """Encode what `frame` has from `start` to `end`, as a part of it."""
+    """Encode `frame[start:end]` as one fragment of a large frame."""
     payload = memoryview(frame)[start:end]
     size = len(payload) | (PART | LAST if end >= len(frame) else PART)
     return b"".join((HEADER.pack(size, zlib.crc32(payload)), payload))
 
 
 TAKEN_BACK: Final = HEADER.pack(PART, 0)
-"""After some parts of a frame: the others will not come."""
+"""An empty fragment, which notifies the peer that the rest of a partly sent frame will not follow."""
 
 
 def encode_mark(number: int) -> bytes:
-    """Encode a mark, which the other side echoes when it has read all that was sent before."""
+    """Encode a mark: a numbered ping that the peer echoes once it has read all earlier data."""
     return HEADER.pack(PART | LAST, number)
 
 
 def encode_echo(number: int) -> bytes:
-    """The answer to a mark."""
+    """Encode the reply to the peer's mark (flow-control ping) with this number."""
     return HEADER.pack(LAST, number)
 
 
 class FrameDecoder:
-    """Turns one direction of a connection into frames, however its bytes were cut.
+    """Decodes one direction of a connection's byte stream into frames, however the bytes are split across reads.
 
-    `max_frame` bounds a payload in bytes; the first frame, the greeting, is bounded by the smaller of that and
-    MAX_GREETING. After `feed` has raised, the decoder is spent: drop the connection.
+    After `feed` has raised an exception, the decoder is unusable and the connection must be closed.
+
+    Args:
+        max_frame: The maximum payload size in bytes. The first frame, the handshake, is also limited to
+            HANDSHAKE_BYTES_MAX.
 
     Attributes:
-        instead: what to do about a frame beyond `max_frame`, if it is one that others may send, of MAX_FRAME at most:
-            it is passed over, and another handed over in its place. None, or if that gives None: it is an offence.
+        on_oversized_frame: A callback for a frame that is larger than `max_frame`, but within the default limit
+            MAX_FRAME that other processes may use. The frame is skipped, and the callback's result is delivered
+            instead. If the callback is None or returns None, the frame is a protocol error.
     """
 
     __slots__ = (
@@ -123,34 +131,35 @@ class FrameDecoder:
     )  # fmt: skip
 
     def __init__(self, max_frame: int = MAX_FRAME) -> None:
-        self.peer_version: int | None = None  # known once the magic was right, even if the version is refused
+        self.peer_version: int | None = None  # set once the magic matches, even if the version is refused
         self.instead: Instead | None = None
-        self.marks: list[int] = []  # that have come, to be echoed; reading them removes them
-        self.echoes: list[int] = []  # likewise, of marks of this side
-        self._excess: _Excess | None = None  # while one is passed over
-        self._begun = bytearray()  # of a frame that comes in parts; only its head, if it is too large
+        self.marks: list[int] = []  # received marks; the caller echoes and removes them
+        self.echoes: list[int] = []  # received echoes; the caller removes them
+        self._excess: _Excess | None = None  # the frame that is being skipped
+        self._begun = bytearray()  # the fragments so far; only the leading bytes of an oversized frame
         self._begun_size = 0
         self._max_frame = min(max_frame, LAST - 1)
-        self._pending = bytearray()  # a bytearray, so that a peer sending two bytes at a time cannot bloat us
-        self._needed = _RECOGNISABLE  # bytes from which `_pending` is worth looking at again
+        self._pending = bytearray()  # a bytearray, so that many tiny reads do not waste memory
+        self._needed = _RECOGNISABLE  # the size that `_pending` must reach before it is parsed again
         self._started = False
         self._greeted = False
 
     @property
     def is_partial(self) -> bool:
-        """True in the middle of a preamble or frame: an end of stream here is a truncation."""
+        """Whether the decoder is in the middle of a preamble or frame, so that end of stream would be a truncation."""
         return bool(self._pending) or self._begun_size > 0 or self._excess is not None
 
     def feed(self, data: bytes) -> list[bytes]:
-        """All frames that `data` completes, in order; each is one slice of what arrived.
+        """Consume received bytes, and return the payloads of all frames that they complete, in order.
 
-        Raises: ProtocolError, with a reason that follows the peer's name in a sentence ("speaks HTTP, not
-        Copycat"). Frames completed by the same bytes before the offence are dropped with the connection.
+        Raises:
+            ProtocolError: If the data is invalid. The message is phrased to follow the peer's name, as in "speaks HTTP,
+                not Copycat". Valid frames earlier in the same `data` are discarded.
         """
         pending = self._pending
         if not pending and self._greeted and self._excess is None and len(data) > HEADER_SIZE:
             length, checksum = HEADER.unpack_from(data)
-            if length == len(data) - HEADER_SIZE <= self._max_frame:  # one frame and no more, as nearly always
+            if length == len(data) - HEADER_SIZE <= self._max_frame:  # the common case: exactly one frame
                 payload = data[HEADER_SIZE:]
                 if zlib.crc32(payload) == checksum:
                     return [payload]
@@ -177,7 +186,7 @@ class FrameDecoder:
             length, checksum = unpack_from(data, offset)
             if length > limit:
                 if frames:
-                    limit = self._max_frame  # the greeting was among these very frames
+                    limit = self._max_frame  # the handshake frame was earlier in this same data
                 if length in (PART | LAST, LAST) and (self._greeted or frames):
                     (self.marks if length & PART else self.echoes).append(checksum)
                     offset += HEADER_SIZE
@@ -217,7 +226,7 @@ class FrameDecoder:
         return frames
 
     def _join(self, part: bytes, checksum: int, frames: list[bytes], *, is_last: bool) -> None:
-        """A part came of the frame that comes in parts."""
+        """Verify and buffer one fragment. After the last fragment, append the reassembled frame to `frames`."""
         if zlib.crc32(part) != checksum:
             raise ProtocolError(f"sent a part of {len(part)} bytes whose checksum does not match")
         begun = self._begun
@@ -237,14 +246,18 @@ class FrameDecoder:
             self._begun_size = 0
 
     def _instead(self, head: bytes, size: int) -> bytes:
-        """Make what to hand over in the place of a frame that is too large. Raises ProtocolError."""
+        """Return the frame to deliver in place of an oversized frame.
+
+        Raises:
+            ProtocolError: If no callback is set, or the callback returns None.
+        """
         frame = self.instead(head, size, self._max_frame) if self.instead is not None else None
         if frame is None:
             raise ProtocolError(f"sent a frame of {size} bytes; the limit is {self._max_frame}")
         return frame
 
     def _pass_over(self, excess: "_Excess", data: bytes, offset: int, frames: list[bytes]) -> int:
-        """Skip what `data` holds from `offset` on of a frame that is too large; returns where that ends."""
+        """Skip the bytes of an oversized frame in `data`, starting at `offset`, and return the offset after them."""
         part = data[offset : offset + excess.missing]
         excess.head += part[: HEAD_BYTES - len(excess.head)]
         excess.missing -= len(part)
@@ -257,7 +270,7 @@ class FrameDecoder:
         return offset + len(part)
 
     def _start(self, data: bytes) -> int:
-        """Read the preamble; the offset after it, or 0 with `_started` still False when it is incomplete."""
+        """Parse the connection's preamble, and return the offset after it, or 0 if it is still incomplete."""
         if len(data) < _RECOGNISABLE:
             return 0
         if not data.startswith(MAGIC):
@@ -273,7 +286,7 @@ class FrameDecoder:
 
 
 class _Excess:
-    """A frame that is passed over: its first bytes, and how many are still to come."""
+    """An oversized frame that is being skipped: its leading bytes, its checksum so far, and the bytes remaining."""
 
     __slots__ = ("checksum", "crc", "head", "missing", "size")
 
@@ -285,7 +298,7 @@ class _Excess:
 
 
 def _describe_stranger(data: bytes) -> str:
-    # Only the first seven bytes are looked at, so the answer does not depend on how the stream was cut.
+    # Use only the first seven bytes, so that the result does not depend on how the stream was split.
     data = data[:_RECOGNISABLE]
     if data.startswith(_HTTP):
         return "speaks HTTP, not Copycat"

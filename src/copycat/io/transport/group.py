@@ -1,5 +1,6 @@
-"""The connections of one listener or one dialling loop: their limits, their counters, and how they are closed
-together.
+"""Groups of connections that share limits and counters and are closed together, and the base classes of transports.
+
+A group contains the connections that one listener has accepted, or that one event loop has dialled.
 """
 
 import asyncio
@@ -24,37 +25,37 @@ COMPLAINTS_MAX = 1024
 
 FRAME_SECONDS = 30.0
 PROGRESS_BYTES = 16 << 10
-"""A caller has FRAME_SECONDS to complete a frame, and the time starts again after each PROGRESS_BYTES of it."""
+"""The number of received bytes after which the timeout for completing a frame restarts."""
 
 OUT_OF_FILES = "too many connections to all ports together: let the process that listens open more files (ulimit -n)"
 
 
 class GroupedConnection(Protocol):
-    """A connection as its group sees it."""
+    """The interface that a `ConnectionGroup` requires of its connections."""
 
     is_established: bool
-    is_to_be_flushed: bool  # at the end of this turn, unless `flush` is called before
+    is_to_be_flushed: bool  # at the end of this loop iteration, unless `flush` is called earlier
     received_bytes: int
 
     @property
     def is_receiving(self) -> bool:
-        """Whether a frame has begun to arrive and is not whole yet."""
+        """Whether part of an incoming frame has arrived and the rest is still expected."""
 
     def break_off(self, error: TransportError) -> None:
-        """Close the connection gracefully after a protocol error of the peer."""
+        """Close the connection gracefully after a protocol error by the peer."""
 
     def flush(self) -> None:
-        """Write what was sent, if anything was."""
+        """Write any buffered frames to the transport."""
 
     def close(self) -> None:
-        """Close in order."""
+        """Close the connection gracefully."""
 
     def abort(self, error: Exception | None = None) -> None:
-        """Drop it now."""
+        """Close the connection immediately, discarding unsent data."""
 
 
 class Limits(Struct, frozen=True, kw_only=True):
-    """Bounds of a connection: sizes in bytes, `handshake_timeout` in seconds."""
+    """The limits for a transport's connections. Sizes are in bytes, and `handshake_timeout` is in seconds."""
 
     max_frame: int = MAX_FRAME
     max_buffered: int = 64 * 1024 * 1024
@@ -70,21 +71,20 @@ class Limits(Struct, frozen=True, kw_only=True):
 
 
 class ConnectionGroup:
-    """The connections of one listener, or those dialled from one loop, and their counters.
-
-    Args: limits: The limits of the group and of each connection.
+    """The connections that one listener has accepted or one event loop has dialled, with their shared counters.
 
     Args:
-        extra_descriptors: How many of the descriptors that are kept for files and members its connections may take.
+        limits: The limits of the group and of each connection.
+        extra_descriptors: How many file descriptors the group may take from the reserve for data files and members.
     """
 
     def __init__(self, limits: Limits, extra_descriptors: int = 0) -> None:
         self.limits = limits
         self._extra_descriptors = extra_descriptors
-        self.crowded = f"too many connections (limit {limits.max_connections})"  # what a caller hears beyond that
+        self.crowded = f"too many connections (limit {limits.max_connections})"
         self.loop = asyncio.get_running_loop()
-        self.connections: dict[GroupedConnection, None] = {}  # in order, so that they end alike each time
-        # For callers that are in the middle of a frame: the timer, and the `received_bytes` at which it starts again.
+        self.connections: dict[GroupedConnection, None] = {}  # ordered, so that closing is deterministic
+        # For each client in the middle of a frame: its timer, and the `received_bytes` at which the timer restarts.
         self.frame_deadlines: dict[GroupedConnection, tuple[asyncio.TimerHandle, int]] = {}
         self.accepted = self.refused = self.dialled = 0
         self.frames_in = self.frames_out = 0
@@ -111,7 +111,7 @@ class ConnectionGroup:
         )
 
     def why_full(self, descriptor: int) -> str | None:
-        """Return why the connection that was just added, with this descriptor, must be refused; None to accept it."""
+        """Return the reason to refuse the connection that was just added with `descriptor`, or None to accept it."""
         count = len(self.connections)
         if count > self.limits.max_connections:
             return self.crowded
@@ -119,7 +119,7 @@ class ConnectionGroup:
         return OUT_OF_FILES if is_short_of_descriptors(descriptor - extra, count - 1) else None
 
     def limit_frame_time(self, connection: GroupedConnection, *, has_completed_frame: bool) -> None:
-        """Start, restart or end the time that a caller has for the rest of a frame, after it has sent some bytes."""
+        """Start, restart or cancel a client's timeout for completing a partial frame, after bytes have arrived."""
         if (deadline := self.frame_deadlines.get(connection)) is not None:
             if connection.is_receiving and not has_completed_frame and connection.received_bytes < deadline[1]:
                 return
@@ -136,7 +136,7 @@ class ConnectionGroup:
             deadline[0].cancel()
 
     def count_unnamed(self, connection: Connection) -> None:
-        """This one has shown no certificate, and was taken because that is optional."""
+        """Count a connection that has no certificate, which optional TLS allows, for as long as it stays open."""
 
         def uncount(_connection: Connection, _error: Exception | None) -> None:
             self.unnamed -= 1
@@ -145,7 +145,7 @@ class ConnectionGroup:
         connection.on_close.append(uncount)
 
     def flush_soon(self, connection: GroupedConnection) -> None:
-        """At the end of this turn of the loop, once for all connections that have sent something."""
+        """Schedule `connection` to be flushed at the end of this event-loop iteration, along with all others."""
         if not self._to_be_flushed:
             self.loop.call_soon(self._flush)
         self._to_be_flushed.append(connection)
@@ -154,10 +154,10 @@ class ConnectionGroup:
         connections, self._to_be_flushed = self._to_be_flushed, []
         for connection in connections:
             if not connection.is_to_be_flushed:
-                continue  # it was, meanwhile
+                continue  # already flushed
             try:
                 connection.flush()
-            except Exception as error:  # costs this connection alone
+            except Exception as error:  # abort only this connection
                 _log.exception("a connection could not be written to: %r", error)
                 connection.abort(error)
 
@@ -168,7 +168,7 @@ class ConnectionGroup:
             self._emptied.set_result(None)
 
     def complain(self, host: str, remote: str, reason: str) -> None:
-        """Log a peer's offence once a minute per host, so that a port scan does not fill the disk."""
+        """Log a dropped connection, at most once a minute per host, so that a port scan cannot fill the disk."""
         now = self.loop.time()
         if now - self._complained.get(host, -COMPLAINT_INTERVAL) < COMPLAINT_INTERVAL:
             return
@@ -178,13 +178,13 @@ class ConnectionGroup:
         _log.warning("connection dropped: %s %s", remote, reason, extra={"remote": remote, "reason": reason})
 
     def close_nowait(self) -> None:
-        """Begin to close every connection; those still on their way are dropped as they arrive."""
+        """Start closing every connection. Connections that are still being established are aborted on arrival."""
         self.is_closed = True
         for connection in list(self.connections):
             connection.close()
 
     async def close(self) -> None:
-        """Close every connection in order, and abort those that take longer than SHUTDOWN_GRACE."""
+        """Close every connection gracefully, and abort any that take longer than SHUTDOWN_TIMEOUT_SECONDS."""
         self.close_nowait()
         if not self.connections:
             return
@@ -197,7 +197,7 @@ class ConnectionGroup:
 
 
 class GroupedServer:
-    """The base of all servers: an open listener, and the group of the connections that it accepted."""
+    """The base class of servers, which own a listener and the group of connections that it has accepted."""
 
     def __init__(self, transport: "GroupedTransport", address: Address, group: ConnectionGroup) -> None:
         self.address = address
@@ -205,43 +205,44 @@ class GroupedServer:
         self._group = group
 
     def statistics(self) -> TransportStatistics:
-        """A snapshot of the counters."""
+        """Return a snapshot of this server's connection and traffic counters."""
         return self._group.statistics()
 
     def stop_listening(self) -> None:
-        """Take no more callers. Harmless when repeated."""
+        """Stop accepting new connections. It is safe to call this twice."""
         raise NotImplementedError
 
     def close_nowait(self) -> None:
-        """Begin to close, without waiting for the end of it."""
+        """Stop listening and start closing all connections, without waiting for them to close."""
         self.stop_listening()
         self._group.close_nowait()
 
     async def close(self) -> None:
-        """Stop listening and close every connection accepted here. Harmless when repeated."""
+        """Stop listening and close every connection that this server accepted. It is safe to call this twice."""
         self.close_nowait()
         await self._group.close()
         self._transport.remove_server(self)
 
 
 class GroupedTransport:
-    """The base of all transports: it keeps the servers and connections they made, by event loop.
+    """The base class of transports, which tracks the servers and connections that a transport has created.
 
-    A transport may be shared by an application and the replica it embeds, which has its own loop in its own
-    thread. So dialled connections are grouped by loop, and the lock guards only the tables of groups and servers.
+    An application may share a transport with its embedded replica, which runs its own event loop on its own thread.
+    Outgoing connections are therefore grouped by event loop, and the lock protects only the tables of groups and
+    servers.
     """
 
     def __init__(self, limits: Limits) -> None:
-        self.max_frame = limits.max_frame  # the largest it sends, in bytes
+        self.max_frame = limits.max_frame  # in bytes
         self._limits = limits
         self._lock = threading.Lock()
         self._dialled: dict[asyncio.AbstractEventLoop, ConnectionGroup] = {}
         self._listening: dict[GroupedServer, ConnectionGroup] = {}
-        self._past = TransportStatistics()  # of groups that are gone
+        self._past = TransportStatistics()  # totals of the groups that have been removed
         self._closed = False
 
     def statistics(self) -> TransportStatistics:
-        """A snapshot of the counters of everything this transport made."""
+        """Return a snapshot of the counters, summed over all of this transport's servers and connections."""
         with self._lock:
             groups = [*self._dialled.values(), *self._listening.values()]
             total = self._past
@@ -250,9 +251,9 @@ class GroupedTransport:
         return total
 
     async def close(self) -> None:
-        """Close everything this transport made. Harmless when repeated.
+        """Close all of this transport's servers and connections. It is safe to call this twice.
 
-        Asks connections on other event loops to close, and does not wait for them.
+        Connections on other event loops are scheduled to close, but this method does not wait for them.
         """
         self._closed = True
         here = asyncio.get_running_loop()
@@ -267,7 +268,7 @@ class GroupedTransport:
                     group.loop.call_soon_threadsafe(each.close_nowait)
 
     def dialling_group(self, hello: bytes) -> ConnectionGroup:
-        """The group of connections dialled from the running loop, for a dial with this hello."""
+        """Return the group for outgoing connections on the running event loop, after checking the size of `hello`."""
         self.check_open()
         if len(hello) > min(MAX_GREETING, self._limits.max_frame):
             raise too_large(len(hello), min(MAX_GREETING, self._limits.max_frame))
@@ -296,5 +297,5 @@ class GroupedTransport:
 
 
 def too_large(size: int, limit: int) -> TooLargeError:
-    """The refusal of a frame of `size` bytes."""
+    """Return the error for a frame of `size` bytes that exceeds `limit`."""
     return TooLargeError(f"a frame of {size} bytes exceeds the limit of {limit}", size_bytes=size, limit_bytes=limit)

@@ -1,8 +1,8 @@
-"""Frames within one process, also between event loops in different threads.
+"""An in-process transport, which also works between event loops on different threads.
 
-A pair of `Pipe`s replaces a pair of sockets. Everything above is the code that TCP uses, so a test that passes here has
-encoded and decoded every byte. A pipe only touches the other side by scheduling calls on its loop. Each field belongs
-to the loop of its pipe.
+A pair of `Pipe`s replaces a pair of sockets. The layers above are the same as for TCP, so a test that uses this
+transport still encodes and decodes every byte. A pipe interacts with its other end only by scheduling calls on that
+end's event loop. A pipe's attributes are used only on its own event loop.
 """
 
 import asyncio
@@ -20,18 +20,19 @@ from copycat.util.address import Address
 
 
 class LocalRegistry:
-    """The network that local transports share: who listens where. Safe to use from any thread."""
+    """A thread-safe table of in-process servers by address, which acts as the network for `LocalTransport`."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._servers: dict[Address, LocalServer] = {}
         self._ports = itertools.count(49152)
-        self.dials = itertools.count(1)  # numbers the diallers, for people
+        self.dials = itertools.count(1)  # numbers the clients in log messages
 
     def register(self, address: Address, make_server: Callable[[Address], "LocalServer"]) -> "LocalServer":
-        """Bind the server made for `address`; port 0 is replaced by a free one.
+        """Create a server with `make_server` and register it at `address`. Port 0 is replaced with a free port.
 
-        Raises: ConfigurationError if something listens there.
+        Raises:
+            ConfigurationError: If another server is already listening at that address.
         """
         with self._lock:
             while address.port == 0 or (address in self._servers and self._servers[address].is_stale):
@@ -59,13 +60,12 @@ class LocalRegistry:
 
 
 class LocalTransport(GroupedTransport):
-    """A `Transport` within the process. Transports that share a registry reach each other.
-
-    `registry` None makes a network of its own, reachable as `.registry`.
+    """A `Transport` within one process. Transports that share a registry can connect to each other.
 
     Args:
-        refusal: why an address without a listener cannot be reached, for people, or what says so then.
-        principal: who dials, as listeners see it; what a certificate would say.
+        registry: The shared table of servers. With None, a new registry is created and exposed as `.registry`.
+        refusal: The reason in the error for an address that has no listener, or a function that returns it.
+        principal: The identity that servers see for this transport's connections, in place of a certificate.
     """
 
     def __init__(
@@ -129,7 +129,7 @@ class LocalTransport(GroupedTransport):
 
 
 class LocalServer(GroupedServer):
-    """A `Server` within the process."""
+    """A `Server` that accepts in-process connections."""
 
     def __init__(
         self,
@@ -147,25 +147,25 @@ class LocalServer(GroupedServer):
 
     @property
     def is_stale(self) -> bool:
-        """True when its event loop ended before the server was closed."""
+        """Whether the server's event loop was closed without closing the server."""
         return self.loop.is_closed()
 
     def on_dial(self, pipe: "Pipe") -> None:
-        """A dialler arrived; runs on the listener's loop."""
+        """Accept a new connection over `pipe`. This runs on the server's event loop."""
         connection = FramedConnection(self._group, self._handler, accept=self._accept)
         connection.principal = pipe.principal
         pipe.serve(connection)
 
     def stop_listening(self) -> None:
-        """Take no more callers. Harmless when repeated."""
+        """Stop accepting new connections. It is safe to call this twice."""
         self._registry.unregister(self)
 
 
 class Pipe(asyncio.Transport):
-    """One end of a byte stream between two event loops, behaving as a socket's transport does."""
+    """One end of an in-process byte stream between two event loops, which behaves like a socket transport."""
 
     other: "Pipe"
-    principal: Principal | None = None  # of the other end, if that has dialled
+    principal: Principal | None = None  # the client's identity, on the server's end
 
     def __init__(self, loop: asyncio.AbstractEventLoop, protocol: asyncio.Protocol | None, *, peer: str) -> None:
         super().__init__({"peername": peer})
@@ -175,14 +175,14 @@ class Pipe(asyncio.Transport):
         self._lost = False
         self._high = 64 * 1024
         self._low = 16 * 1024
-        self._in_flight = 0  # bytes written here that the other side has not taken
+        self._in_flight = 0  # bytes written that the other end has not yet consumed
         self._writing_paused = False
         self._reading_paused = False
-        self._arrived: deque[bytes] = deque()  # what came while reading was paused
-        self._ended = False  # the other side closed in order, after what has arrived
+        self._arrived: deque[bytes] = deque()  # data received while reading was paused
+        self._ended = False  # the other end has closed gracefully
 
     def serve(self, protocol: asyncio.Protocol) -> None:
-        """Hand what arrives to `protocol`, for the end that had none when it was made."""
+        """Attach `protocol` to a server-side pipe that was created without a protocol, and start the connection."""
         self._protocol = protocol
         protocol.connection_made(self)
 
@@ -198,7 +198,7 @@ class Pipe(asyncio.Transport):
             self._protocol.pause_writing()
 
     def close(self, error: Exception | None = None) -> None:
-        """Close, after what was written; with an error for the other end at once."""
+        """Close the pipe. The other end first reads the remaining data, or, if `error` is given, fails immediately."""
         if not self._closing:
             self._closing = True
             self._tell(self.other._on_end, error)
@@ -231,7 +231,7 @@ class Pipe(asyncio.Transport):
     # Between the two ends
 
     def _tell(self, callback: Callable[..., object], *arguments: object) -> None:
-        """Call the other end on its own loop, in order with everything told before."""
+        """Schedule `callback` on the other end's event loop, after all previously scheduled calls."""
         loop = self.other.loop
         if loop is self.loop:
             loop.call_soon(callback, *arguments)
@@ -244,7 +244,7 @@ class Pipe(asyncio.Transport):
                 self.loop.call_soon(self._lose, ConnectionResetError("the other side's event loop is closed"))
 
     def _tell_taken(self, size: int) -> None:
-        """Note that so many bytes were handed on, and that the other end may write as many more."""
+        """Notify the other end that `size` bytes were consumed, so that it can write more."""
         self._tell(self.other._on_taken, size)
 
     def _on_data(self, data: bytes) -> None:

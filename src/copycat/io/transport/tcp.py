@@ -1,7 +1,7 @@
-"""Frames over TCP, with or without TLS, on any asyncio event loop.
+"""The TCP transport, with or without TLS, for any asyncio event loop.
 
-`connection` has most of it. This module has what sockets need: looking up names, dialling each address of a name,
-binding, TLS, and short explanations of failures.
+Most of the logic is in the `connection` module. This module adds the socket-specific parts: resolving host names,
+connecting to each address of a host, binding, setting up TLS, and describing failures.
 """
 
 import asyncio
@@ -45,10 +45,10 @@ from copycat.util.tasks import Way, shielded, side_by_side
 
 _log = logging.getLogger(__name__)
 
-# The kernel finds a vanished peer after idle + count × interval = 30 s, should nothing above notice sooner. That is so
-# only while all it sent is acknowledged. What is not, it repeats ever more seldom, for a quarter of an hour, unless a
-# limit is set. A peer that does not read counts as well, so it is no less than a slow reader may need.
-# Source: tcp(7), TCP_USER_TIMEOUT.
+# TCP keep-alive detects a dead peer after idle + count × interval = 30 s, unless a higher layer notices sooner. That
+# works only while all sent data has been acknowledged. Otherwise the kernel retransmits with backoff for a quarter of
+# an hour, unless a user timeout is set. That timeout also applies to a peer that does not read, so it must be long
+# enough for a slow reader. Source: tcp(7), TCP_USER_TIMEOUT.
 KEEPALIVE_IDLE_S = 15
 KEEPALIVE_INTERVAL_S = 5
 KEEPALIVE_COUNT = 3
@@ -56,26 +56,32 @@ UNACKNOWLEDGED_MS = 30_000
 
 BACKLOG = 128
 ACCEPTS_MAX = 8
-"""Connections that asyncio accepts in one iteration. It takes four iterations to close one that is refused, so a larger
-number would let a burst of callers use up the descriptors that are kept for files."""
+"""The maximum number of connections that asyncio accepts per event-loop iteration.
+
+Closing a refused connection takes four iterations, so a larger number would let a burst of clients use up the file
+descriptors that are reserved for data files.
+"""
 
 PLACES_FOR_MEMBERS = 64
-"""So many members are taken beyond the limit of a listener with TLS, so that clients keep none from its cluster."""
+"""The connections that a TLS listener accepts from members beyond its limit, so that clients cannot lock them out."""
 
 
 LOOK_UP_SECONDS = 30.0
-"""Two name servers, asked twice each with five seconds to answer, as the C library does, take 20."""
+"""The timeout for resolving a host name.
 
-NEWEST_SECONDS = 0.25  # to wait for the newest addresses where there are earlier ones
+The C library can take 20 seconds: it queries two name servers twice each, and waits five seconds for each query.
+"""
+
+NEWEST_SECONDS = 0.25  # how long to wait for DNS before using cached addresses
 
 
 class Names:
-    """The addresses of hosts that one event loop has looked up, in their own time.
+    """Resolves host names for one event loop, and caches the results in case DNS becomes slow.
 
-    If one of two name servers is down, each name takes five seconds: more than a dial may, and as long as a session
-    lives. So a look-up continues when the dial that began it has given up, and the next one finds its answer. Addresses
-    that were found before serve when no name server answers in a moment: a lost connection should not cost another five
-    seconds.
+    If one of two name servers is down, each lookup takes five seconds, which exceeds the connection timeout and is as
+    long as a session timeout. A lookup therefore continues after the connection attempt that started it has timed out,
+    and the next attempt uses its result. If DNS does not respond quickly, cached addresses are used, so that
+    reconnecting does not take another five seconds.
     """
 
     def __init__(self) -> None:
@@ -83,9 +89,12 @@ class Names:
         self._looking: dict[str, asyncio.Future[list[str]]] = {}
 
     async def find(self, address: Address) -> list[str]:
-        """The IP addresses of a host, in the system's order.
+        """Return the IP addresses of a host, in the system's order, using cached addresses if DNS is slow.
 
-        Raises: socket.gaierror, UnicodeError; TimeoutError after LOOK_UP_SECONDS.
+        Raises:
+            socket.gaierror: If the name cannot be resolved.
+            UnicodeError: If the name is not a valid host name.
+            TimeoutError: If there is no response within DNS_TIMEOUT_SECONDS.
         """
         if address.is_numeric:
             return [address.host]
@@ -100,7 +109,7 @@ class Names:
             return known
 
     def _look_up(self, address: Address) -> "asyncio.Future[list[str]]":
-        """The search for this host that is under way, or a new one."""
+        """Return the DNS lookup that is in flight for this host, or start a new lookup."""
         host = address.host
         looking = self._looking.get(host)
         if looking is None:
@@ -115,7 +124,12 @@ class Names:
 
 
 async def look_up(address: Address) -> list[str]:
-    """The IP addresses of a host, in the system's order. Raises: socket.gaierror, UnicodeError."""
+    """Resolve a host name on a separate thread, and return its IP addresses in the system's order.
+
+    Raises:
+        socket.gaierror: If the name cannot be resolved.
+        UnicodeError: If the name is not a valid host name.
+    """
     if address.is_numeric:
         return [address.host]
     search = partial(socket.getaddrinfo, address.host, address.port, type=socket.SOCK_STREAM)
@@ -127,16 +141,16 @@ class TcpTransport(GroupedTransport, Buildable):
     """A `Transport` over TCP.
 
     Args:
-        tls: the key and certificate of this process, and the CA that it trusts: a PEM file, a directory, or an
-            ssl.SSLContext (see `credentials`). Callers without a certificate of that CA are refused.
-        tls_optional: accept connections without TLS as well, and dial both ways, while a cluster moves to TLS.
-        ssl_context: replaces `tls` for outgoing connections; certificates then name no user.
-        server_ssl_context: replaces `tls` for incoming connections.
-        insecure: accept connections from other hosts without TLS, on a network that you trust. This is logged.
-        max_frame: the largest frame, in bytes.
-        max_buffered: bytes that may wait for a peer that does not read; then the connection is closed.
-        handshake_timeout: seconds that a caller may take to introduce itself.
-        max_connections: connections that a port accepts; the limit of open files (`ulimit -n`) holds, too.
+        tls: This process's key and certificate, and the CA that it trusts, as a PEM file, a directory, or an
+            ssl.SSLContext (see `credentials`). Clients without a certificate from that CA are refused.
+        tls_optional: Also accept and make connections without TLS, while a cluster migrates to TLS.
+        ssl_context: A context for outgoing connections, instead of `tls`. Certificates then do not identify users.
+        server_ssl_context: A context for incoming connections, instead of `tls`.
+        insecure: Accept connections from other hosts without TLS, on a network that you trust. This is logged.
+        max_frame: The maximum size of a frame, in bytes.
+        max_buffered: The number of unsent bytes above which the connection to a peer that does not read is closed.
+        handshake_timeout: The number of seconds that a client has to complete the handshake.
+        max_connections: The maximum number of connections per port. The limit on open files (`ulimit -n`) also applies.
     """
 
     def __init__(
@@ -173,7 +187,7 @@ class TcpTransport(GroupedTransport, Buildable):
 
     @property
     def credentials(self) -> Credentials | None:
-        """The credentials that `tls` named."""
+        """The TLS credentials that were loaded from the `tls` argument, or None if it was not given."""
         return self._credentials
 
     async def connect(
@@ -219,9 +233,9 @@ class TcpTransport(GroupedTransport, Buildable):
         try:
             hosts = await look_up(address)
             if address.port == 0:
-                del hosts[1:]  # each would be given another port, and a server has one address
+                del hosts[1:]  # each socket would get a different port, but a server has one address
             elif address.host == "::":
-                hosts.append("0.0.0.0")  # so that it means every address of this host
+                hosts.append("0.0.0.0")  # listen on all IPv4 addresses too
             listener = await loop.create_server(make_connection, hosts, address.port, backlog=ACCEPTS_MAX)
         except (OSError, UnicodeError, OverflowError) as error:
             raise cannot_listen(address, error) from error
@@ -232,13 +246,13 @@ class TcpTransport(GroupedTransport, Buildable):
         return server
 
     async def close(self) -> None:
-        """Close everything this transport made; see `GroupedTransport.close`."""
+        """Stop reloading certificates, and close all of this transport's servers and connections."""
         if self._credentials is not None:
             self._credentials.close()
         await super().close()
 
     def _tls_of_dials(self) -> "_TlsDial | None":
-        """The way in which TLS is spoken to a listener; None: not at all."""
+        """Return the TLS settings for outgoing connections, or None if they do not use TLS."""
         if self._credentials is not None:
             self._credentials.keep_up()
             context = self._credentials.contexts.dialling
@@ -246,7 +260,11 @@ class TcpTransport(GroupedTransport, Buildable):
         return _TlsDial(self._ssl_context) if self._ssl_context is not None else None
 
     def _tls_of_callers(self) -> Callable[[], ssl.SSLContext] | None:
-        """Gives the newest context for a caller; None: there is no TLS. Raises ConfigurationError."""
+        """Return a function that provides the current TLS context for incoming connections, or None without TLS.
+
+        Raises:
+            ConfigurationError: If `tls` is a client-only SSL context.
+        """
         if (credentials := self._credentials) is not None:
             if credentials.contexts.listening.protocol is ssl.PROTOCOL_TLS_CLIENT:
                 raise ConfigurationError(
@@ -259,7 +277,11 @@ class TcpTransport(GroupedTransport, Buildable):
         return (lambda: own) if own is not None else None
 
     def require_secure(self, address: Address) -> None:
-        """Raises ConfigurationError if `listen` would refuse this address because it has no TLS."""
+        """Check that listening on `address` would not expose the server to other hosts without TLS.
+
+        Raises:
+            ConfigurationError: If the address is not a loopback address, and neither TLS nor `insecure` is configured.
+        """
         if self._is_open_to_all(address) and not self._insecure:
             raise ConfigurationError(
                 f"refusing to listen on {address} without TLS, because anyone who reaches it could read and write "
@@ -272,7 +294,7 @@ class TcpTransport(GroupedTransport, Buildable):
 
 
 NettyTransport = TcpTransport
-"""The name the manual uses."""
+"""An alias of `TcpTransport`, under the name that the manual uses."""
 
 
 class TcpServer(GroupedServer):
@@ -288,7 +310,7 @@ class TcpServer(GroupedServer):
             keep_from_children(descriptor)
 
     def stop_listening(self) -> None:
-        """Take no more callers. Harmless when repeated."""
+        """Stop accepting new connections. It is safe to call this twice."""
         while self._descriptors:
             descriptor = self._descriptors.pop()
             stop_listening(descriptor)
@@ -296,24 +318,25 @@ class TcpServer(GroupedServer):
         self._listener.close()
 
     async def close(self) -> None:
-        """Stop listening and close every connection accepted here. Harmless when repeated.
+        """Stop listening and close every connection that this server accepted. It is safe to call this twice.
 
-        The listener's own `wait_closed` would wait for callers, too, whose TLS handshake has not ended, and who may
-        never say a word. They are dropped when it ends, or at its deadline.
+        This does not use asyncio's `wait_closed`, which would also wait for clients that never finish their TLS
+        handshake. Those clients are dropped when their handshake finishes or times out.
         """
         for descriptor in self._descriptors:
             self._group.loop.remove_reader(descriptor)
-        await asyncio.sleep(0)  # whom asyncio has accepted in this turn it forgets once the listener is closed
+        # Yield once, because closing the listener would make asyncio lose the connections accepted in this iteration.
+        await asyncio.sleep(0)
         await super().close()
 
 
 class _Door:
-    """The door of a listener with TLS, which decides who gets in.
+    """Decides whether a TLS listener accepts a connection, based on its certificate and the connection limits.
 
     Args:
-        limit: of connections, beyond which only members are taken.
-        is_named: certificates have to say whose they are.
-        is_open: callers without one get in all the same.
+        limit: The number of connections above which only cluster members are accepted.
+        uses_principals: Whether certificates must identify a member or a user.
+        is_tls_optional: Whether clients without a certificate are accepted anyway.
     """
 
     def __init__(self, accept: Accept, group: ConnectionGroup, limit: int, *, is_named: bool, is_open: bool) -> None:
@@ -324,7 +347,11 @@ class _Door:
         self._is_open = is_open
 
     def accept(self, hello: bytes, connection: Connection) -> bytes:
-        """Answer a hello, see `Accept`. Raises HandshakeError."""
+        """Check the client's certificate and the connection limits, and then return the response to its hello.
+
+        Raises:
+            HandshakeError: If the connection is refused.
+        """
         principal = connection.principal
         if principal is None and self._is_named and not self._is_open:
             raise AuthenticationError(
@@ -351,10 +378,11 @@ class _TcpConnection(FramedConnection):
 
 
 class _TlsDial(Struct, frozen=True):
-    """The way in which TLS is spoken to a listener.
+    """The TLS settings for an outgoing connection.
 
     Attributes:
-        is_optional: one that does not speak it is dialled again without.
+        uses_principals: Whether the server's certificate must identify a cluster member.
+        is_optional: Whether to reconnect without TLS if the server does not support it.
     """
 
     context: ssl.SSLContext
@@ -363,7 +391,7 @@ class _TlsDial(Struct, frozen=True):
 
 
 class _Dial:
-    """One call of `connect`: the addresses of the name side by side, and the first where a server says hello."""
+    """A single `connect` call, which races all IP addresses of a host and uses the first completed handshake."""
 
     def __init__(
         self,
@@ -380,11 +408,16 @@ class _Dial:
         self._handler = handler
         self._tls = tls
         self._timeout = timeout
-        self._reasons: dict[str, None] = {}  # why addresses were of no use
-        self._is_refused = True  # by all of them
+        self._reasons: dict[str, None] = {}  # why each attempt failed, without duplicates
+        self._is_refused = True  # whether every address refused the connection
 
     async def run(self, names: Names) -> FramedConnection:
-        """Raises DialError, HandshakeError."""
+        """Resolve the host name, connect to its addresses, and return the first established connection.
+
+        Raises:
+            DialError: If no address can be reached in time.
+            HandshakeError: If the server refuses the connection.
+        """
         hosts = await self._look_up(names)
         try:
             async with asyncio.timeout(self._timeout):
@@ -408,7 +441,11 @@ class _Dial:
             raise DialError(self._address, "no name server answers" if is_silent else "name not found") from error
 
     async def _attempt(self, host: str) -> FramedConnection | None:
-        """Dial one address and wait for its hello; None if that fails. Raises HandshakeError if it refuses."""
+        """Connect to one IP address and complete the handshake. Return None if the address cannot be reached.
+
+        Raises:
+            HandshakeError: If the server refuses the connection.
+        """
         made: list[FramedConnection] = []
         try:
             connection = await self._try(host, made)
@@ -460,7 +497,10 @@ class _Dial:
 
 
 def restore_backlog(listener: asyncio.Server) -> None:
-    """Let BACKLOG callers wait. asyncio has one parameter for that and for ACCEPTS_MAX."""
+    """Raise the backlog of the listener's sockets to LISTEN_BACKLOG.
+
+    asyncio uses a single parameter for both the backlog and the number of accepts per iteration, which must stay low.
+    """
     for each in listener.sockets:
         borrowed = socket.socket(each.family, each.type, fileno=each.fileno())
         try:
@@ -470,7 +510,7 @@ def restore_backlog(listener: asyncio.Server) -> None:
 
 
 def listening_group(limits: Limits) -> ConnectionGroup:
-    """Make a group for as many callers as fit into what this process may open besides."""
+    """Create a listener's connection group, with its connection limit capped by the available file descriptors."""
     within = connections_within(limits.max_connections)
     group = ConnectionGroup(replace(limits, max_connections=within))
     if within < limits.max_connections:
@@ -479,39 +519,40 @@ def listening_group(limits: Limits) -> ConnectionGroup:
 
 
 def connections_within(wanted: int, share: float = 1.0) -> int:
-    """Return how many of the `wanted` connections fit into this share of what the process may open besides."""
+    """Return `wanted`, capped at the fraction `share` of the file descriptors that are available for connections."""
     return max(1, int(min(wanted, share * descriptors_for_connections())))
 
 
 def _set_options(sock: socket.socket) -> None:
     keep_alive(sock)
     if hasattr(socket, "TCP_USER_TIMEOUT"):
-        with suppress(OSError):  # the peer is already gone; the event loop will say so
+        with suppress(OSError):  # the peer has disconnected, which the event loop will report
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNACKNOWLEDGED_MS)
 
 
 def keep_alive(sock: socket.socket) -> None:
-    """Have the kernel probe an idle peer, and send small writes without delay."""
+    """Enable TCP keep-alive probes and TCP_NODELAY on a socket."""
     try:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for name, value in (
             ("TCP_KEEPIDLE", KEEPALIVE_IDLE_S),
-            ("TCP_KEEPALIVE", KEEPALIVE_IDLE_S),  # what macOS calls the same, see its tcp(4)
+            ("TCP_KEEPALIVE", KEEPALIVE_IDLE_S),  # macOS's name for TCP_KEEPIDLE, see its tcp(4)
             ("TCP_KEEPINTVL", KEEPALIVE_INTERVAL_S),
             ("TCP_KEEPCNT", KEEPALIVE_COUNT),
         ):
             if hasattr(socket, name):  # not every platform has all of them
                 sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
     except OSError:
-        pass  # the peer is already gone; the event loop will say so
+        pass  # the peer has disconnected, which the event loop will report
 
 
 def cannot_listen(address: Address, error: Exception) -> ConfigurationError:
-    """Make the error to raise when listening failed so: it says what to do."""
+    """Convert an error from binding `address` to a ConfigurationError that explains how to fix it."""
     number = error.errno if isinstance(error, OSError) else None
     if type(error) is OSError and number is None:
-        number = errno.EADDRNOTAVAIL  # since Python 3.13 asyncio passes over such addresses, and says that none is left
+        # Since Python 3.13, asyncio skips unavailable addresses, and raises a plain OSError if none is left.
+        number = errno.EADDRNOTAVAIL
     if number == errno.EADDRINUSE:
         advice = "it is in use; stop the process that listens there, perhaps an earlier run, or choose another port"
     elif number == errno.EACCES:

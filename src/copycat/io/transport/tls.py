@@ -1,10 +1,10 @@
-"""TLS between a socket and its connection, and the certificates for it.
+"""The TLS layer between a socket and its connection, and the loading and reloading of certificates.
 
-A `TlsLayer` is the protocol of the socket's transport, and the transport of the `FramedConnection`. Between them it
-encrypts and decrypts with `ssl.SSLObject`. The event loop has TLS of its own. But that drops callers with a wrong
-certificate without telling them why, has no time limit for silent ones, and takes much more memory for each.
+A `TlsLayer` is the protocol of the socket's transport, and the transport of the `FramedConnection`. It encrypts and
+decrypts with `ssl.SSLObject`. asyncio's own TLS support is not used, because it drops clients with an invalid
+certificate without giving a reason, has no timeout for silent clients, and uses much more memory per connection.
 
-A listener takes both on one port: the first byte of a caller tells TLS from plain frames.
+A listener accepts TLS and plaintext on the same port, and distinguishes them by the client's first byte.
 
 Sources: Python's `ssl`, "Memory BIO Support"; RFC 8446 §5.1, §6.2.
 """
@@ -44,29 +44,36 @@ DAY_SECONDS = 86_400
 DAYS_WARNED = 30
 
 NO_CHECK_TIME = 0x200000
-"""Of `verify_flags`: a certificate that has ended is looked at, too. Source: OpenSSL, x509_vfy.h, X509_V_FLAG_…"""
+"""The `verify_flags` bit that accepts expired certificates. Source: OpenSSL, x509_vfy.h, X509_V_FLAG_…."""
 
 FIRST_BYTE = b"\x16"
-"""What TLS begins with, and nothing of Copycat's."""
+"""The first byte of a TLS handshake, which never starts a plaintext Copycat connection."""
 
 RECORD_BYTES = 16 * 1024
 PIECE_BYTES = 64 * 1024
-"""So much is encrypted at once: a buffer never gives back the size that it once had."""
+"""The maximum number of bytes that are encrypted at once, because a memory BIO never shrinks after it has grown."""
 
 STEPS_MAX = 8
-"""A step of a handshake takes up to 0.8 ms, in which no heartbeat leaves: a listener computes so many in a turn."""
+"""The maximum number of TLS handshake steps that a listener runs per event-loop iteration.
+
+Each step takes up to 0.8 ms, during which no heartbeat can be sent.
+"""
 
 
 class RenewedFiles(Generic[T]):
-    """Files of keys and certificates, which are renewed while a process uses them.
+    """Loads key and certificate files, and reloads them when they change while the process is running.
 
-    A PEM file has the key, its certificate, and after that the certificates of the trusted CAs. A directory has them as
-    `tls.key`, `tls.crt` and `ca.crt`. This is the result of `read` for either: `newest` is of the latest files that can
-    be used.
+    `path` is either a PEM file that contains the key, its certificate, and then the trusted CA certificates, or a
+    directory that contains them as `tls.key`, `tls.crt` and `ca.crt`.
 
     Args:
-        read: is given the path, and what it made of it before, if anything. Raises ConfigurationError when the first
-            files cannot be used.
+        read: A function that loads the files. It receives the path and its own previous result, or None at first.
+
+    Attributes:
+        newest: The result of `read` for the most recent usable files.
+
+    Raises:
+        ConfigurationError: If the initial files cannot be used.
     """
 
     def __init__(self, path: Path, read: Callable[[Path, T | None], T]) -> None:
@@ -76,7 +83,10 @@ class RenewedFiles(Generic[T]):
         self.newest = read(path, None)
 
     def look(self) -> bool:
-        """Read the files again if they have changed. Returns whether they can be used; logs why, if they cannot."""
+        """Reload the files if they have changed, and return whether new files were loaded.
+
+        If the new files cannot be used, a warning is logged and the previous certificate stays in use.
+        """
         state = _state_of(self.path)
         if state == self._state:
             return False
@@ -90,19 +100,23 @@ class RenewedFiles(Generic[T]):
 
 
 def load(context: ssl.SSLContext, path: Path) -> None:
-    """Have the context show the certificate there, and trust whom the files name. To be called in `explained`."""
+    """Load the key, the certificate and the trusted CAs at `path` into `context`.
+
+    Call this inside `translate_certificate_errors`.
+    """
     trusted = _trusted(path)
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # whom they name is trusted, not who vouches for that
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # trust the listed CAs even if they are not root CAs
     context.load_cert_chain(*own_files(path), password=no_password)
     context.load_verify_locations(cadata=trusted)
 
 
 @contextmanager
 def explained(path: Path, wanted: str) -> Iterator[None]:
-    """Raises ConfigurationError for what goes wrong with these files inside.
+    """Convert errors from loading the certificate files at `path` to a descriptive ConfigurationError.
 
     Args:
-        wanted: what they have to hold.
+        path: The PEM file or directory.
+        expected_contents: A description of what the files must contain, for the error message.
     """
     try:
         yield
@@ -116,12 +130,12 @@ def explained(path: Path, wanted: str) -> Iterator[None]:
 
 
 def own_files(path: Path) -> tuple[Path, Path]:
-    """Return where the certificate is, and the key."""
+    """Return the paths of the certificate and the private key, given a PEM file or a directory."""
     return (path / CERTIFICATE_FILE, path / KEY_FILE) if path.is_dir() else (path, path)
 
 
 def _state_of(path: Path) -> list[tuple[int, int]]:
-    """Differs whenever the files have been written, or replaced, since."""
+    """Return the modification time and inode of each certificate file, to detect when the files change."""
     state = []
     for file in dict.fromkeys([*own_files(path), path / AUTHORITY_FILE if path.is_dir() else path]):
         try:
@@ -133,7 +147,12 @@ def _state_of(path: Path) -> list[tuple[int, int]]:
 
 
 def _trusted(path: Path) -> str:
-    """The certificates to trust. Raises ConfigurationError when there are none, and what reading does."""
+    """Return the trusted CA certificates at `path` as PEM text.
+
+    Raises:
+        ConfigurationError: If there are no CA certificates, or a file is missing from the directory.
+        OSError: If a file cannot be read.
+    """
     if not path.is_dir():
         certificates = _CERTIFICATE.findall(path.read_text())[1:]
     elif missing := [name for name in (CERTIFICATE_FILE, KEY_FILE, AUTHORITY_FILE) if not (path / name).exists()]:
@@ -161,16 +180,16 @@ def _what_is_wrong(error: ssl.SSLError, wanted: str) -> str:
 
 
 def no_password() -> str:
-    """Called for an encrypted key, for which `ssl` would otherwise ask at the terminal."""
+    """Refuse an encrypted private key, for which `ssl` would otherwise prompt for a password on the terminal."""
     raise ConfigurationError("the key for TLS is encrypted: store it without a password, readable to its owner only")
 
 
 class Contexts(Struct, frozen=True, kw_only=True):
-    """The contexts that new connections use.
+    """The SSL contexts for new outgoing and incoming connections, and details of this process's certificate.
 
     Attributes:
-        principal: whose the own certificate is, and until when, in seconds since 1970; None in a program's own.
-        ends_at: whose the own certificate is, and until when, in seconds since 1970; None in a program's own.
+        principal: The member or user that the certificate identifies, or None for an application's own SSL context.
+        expires_at: The certificate's expiry time in seconds since 1970, or None for an application's own SSL context.
     """
 
     dialling: ssl.SSLContext
@@ -180,11 +199,11 @@ class Contexts(Struct, frozen=True, kw_only=True):
 
     @property
     def last_day(self) -> str | None:
-        """The last day of the own certificate, such as 2028-12-31."""
+        """The expiry date of this process's certificate, such as 2028-12-31, or None if it is unknown."""
         return None if self.ends_at is None else datetime.fromtimestamp(self.ends_at, UTC).date().isoformat()
 
     def advice(self, now_ms: int) -> str | None:
-        """Advise what to do, when the own certificate ends soon."""
+        """Return instructions for renewing this process's certificate if it expires soon, and otherwise None."""
         if self.ends_at is None or self.principal is None or not ends_soon(self.ends_at, now_ms):
             return None
         role = self.principal.role.value
@@ -195,29 +214,33 @@ class Contexts(Struct, frozen=True, kw_only=True):
         )
 
     def why_ended(self, now_ms: int) -> str | None:
-        """Explain what it means that an own certificate is good no longer; None while it is."""
+        """Return an explanation if this process's certificate has expired, and otherwise None."""
         if self.ends_at is None or self.ends_at > now_ms / 1000:
             return None
         return f"its certificate ended on {self.last_day}, and whatever checks it refuses the connection"
 
 
 class Credentials:
-    """The credentials that `tls=` names: the key and certificate that identify this process, and the CAs that it
-    trusts.
+    """The TLS key and certificate that identify this process, and the CAs that it trusts, as given by `tls=`.
 
-    `contexts` are the newest that can be used. Raises ConfigurationError when there are none. Members and users have
-    the same kind of file, because members dial, too. Host names are not compared, because members move; the name in the
-    certificate is (`Principal`).
+    Members and users have the same kind of file, because members make outgoing connections too. Host names are not
+    verified, because members can move. Instead, the name in the certificate is checked (see `Principal`).
 
-    The files are read again every minute, and new connections use new certificates, so a renewal needs no restart. New
-    files are first tried in memory, by a handshake with themselves. That shows whose certificate it is and how long it
-    is valid, or what is wrong.
+    The files are checked for changes every minute, and new connections use the new certificates, so a renewal needs no
+    restart. New files are first tested with an in-memory handshake against themselves, which reveals the certificate's
+    owner and expiry time, or any error.
+
+    Attributes:
+        contexts: The SSL contexts from the most recent usable files.
+
+    Raises:
+        ConfigurationError: If the initial files cannot be used.
     """
 
     def __init__(self, source: TlsSource, clock: Clock | None = None) -> None:
         self.clock = clock if clock is not None else SystemClock()
         self._files: RenewedFiles[Contexts] | None = None
-        self._loop: asyncio.AbstractEventLoop | None = None  # where it is looked at
+        self._loop: asyncio.AbstractEventLoop | None = None  # the loop that checks the files
         self._is_closed = False
         if isinstance(source, ssl.SSLContext):
             self.contexts = Contexts(dialling=source, listening=source)
@@ -227,7 +250,7 @@ class Credentials:
             self.contexts = self._files.newest
 
     def keep_up(self) -> None:
-        """Look at the files every minute, on the running loop, until `close`. Harmless when repeated."""
+        """Check the certificate files every minute on the running loop, until `close`. It is safe to call twice."""
         if self._files is not None and (self._loop is None or self._loop.is_closed()):
             self._loop = asyncio.get_running_loop()
             self._look_again()
@@ -238,12 +261,14 @@ class Credentials:
             self._loop.call_later(LOOK_SECONDS, self._look_again)
 
     def close(self) -> None:
-        """Look no more."""
+        """Stop checking the certificate files for changes."""
         self._is_closed = True
 
     def look(self) -> None:
-        """Take what the files hold, if they have changed and it can be used; say why, if it cannot. Warn once a day of
-        a certificate that ends soon."""
+        """Reload the certificate files if they have changed, and warn once a day if the certificate expires soon.
+
+        If the new files cannot be used, the reason is logged and the previous certificate stays in use.
+        """
         if self._files is None:
             return
         if self._files.look():
@@ -256,7 +281,7 @@ class Credentials:
 
 
 _warned_ms: Final[dict[Path, int]] = {}
-"""When this process last warned of each file, which it reads for many connections."""
+"""The time of the last expiry warning for each certificate file, which many connections may load separately."""
 
 
 def _warn(path: Path, advice: str, now_ms: int) -> None:
@@ -266,13 +291,15 @@ def _warn(path: Path, advice: str, now_ms: int) -> None:
 
 
 def ends_soon(ends_at: int, now_ms: int) -> bool:
-    """Whether people should hear of a certificate that ends then."""
+    """Return whether a certificate that expires at `expires_at` (in seconds since 1970) is due for a warning."""
     return ends_at - now_ms / 1000 <= DAYS_WARNED * DAY_SECONDS
 
 
 def _read_again(path: Path, before: Contexts | None) -> Contexts:
-    """`read`, for a process that stays who it is. A member that came back as `c.2` may have the certificate of `c`, as
-    at its start."""
+    """Load certificate files, and refuse them if they identify a different principal than the previous files.
+
+    As at startup, a member that has rejoined as `c.2` may use the certificate of `c`.
+    """
     found = read(path)
     if before is None or before.principal is None or found.principal is None:
         return found
@@ -285,12 +312,16 @@ def _read_again(path: Path, before: Contexts | None) -> Contexts:
 
 
 def read(path: Path) -> Contexts:
-    """Read a PEM file or a directory. Raises ConfigurationError, saying what is wrong with it."""
+    """Load a PEM file or a certificate directory into SSL contexts, and test them with an in-memory handshake.
+
+    Raises:
+        ConfigurationError: If the files cannot be used. The message explains why.
+    """
     dialling = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     listening = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     dialling.check_hostname = False
-    listening.verify_mode = ssl.CERT_OPTIONAL  # who has none is refused in words
-    listening.num_tickets = 0  # no caller resumes
+    listening.verify_mode = ssl.CERT_OPTIONAL  # a client without one gets a readable refusal later
+    listening.num_tickets = 0  # clients never resume TLS sessions
     with explained(path, OF_MEMBERS):
         for context in (dialling, listening):
             context.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -309,19 +340,22 @@ def read(path: Path) -> Contexts:
 
 
 class ForeignCredentials:
-    """The certificate that a listener shows to callers that are no Copycats, whatever it names.
+    """TLS credentials for a listener that serves third-party clients, such as browsers and etcd clients.
 
-    Raises ConfigurationError, saying what is wrong with the files.
+    Unlike in `Credentials`, the certificate need not identify a Copycat member or user.
 
     Args:
-        asks: callers need a certificate of one of the CAs there.
-        insists: False lets in those who show none, too.
-        protocols: what is spoken there, by the names of ALPN, the preferred first; none: callers do not ask.
+        request_client_certificate: Whether to request a client certificate from one of the trusted CAs.
+        require_client_certificate: Whether to refuse a client that presents no certificate when one is requested.
+        protocols: The supported ALPN protocol names, in order of preference. If it is empty, ALPN is not used.
 
     Attributes:
-        context: for the listener. Each new connection gets what the files held at the latest `look`, and nothing older:
-            a CA that was taken out is trusted no more.
-        ends_at: when the certificate ends, in seconds since 1970.
+        context: The SSL context for the listener. Each new connection uses only the most recently loaded files, so a CA
+            that has been removed from them is no longer trusted.
+        expires_at: The certificate's expiry time, in seconds since 1970.
+
+    Raises:
+        ConfigurationError: If the files cannot be used. The message explains why.
     """
 
     def __init__(self, path: Path, *, asks: bool = True, insists: bool = True, protocols: Sequence[str] = ()) -> None:
@@ -332,12 +366,12 @@ class ForeignCredentials:
         self._files = RenewedFiles(path, self._read)
         self.look = self._files.look
         self.context = self._new_context()
-        self.context.sni_callback = self._choose  # called for each connection, with a name or without
+        self.context.sni_callback = self._choose  # called for every connection, even without SNI
 
     def _new_context(self) -> ssl.SSLContext:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.verify_mode = self._asked if self._asks else ssl.CERT_NONE
-        context.num_tickets = 0  # who resumes is not asked again
+        context.num_tickets = 0  # a resumed session would skip the certificate check
         context.options |= ssl.OP_NO_TICKET
         if self._protocols:
             context.set_alpn_protocols([*self._protocols])
@@ -358,8 +392,10 @@ class ForeignCredentials:
 
 
 def _end_of_shown(listening: ssl.SSLContext) -> int | None:
-    """Return when the certificate ends that callers of this context are shown, in seconds since 1970; None where that
-    cannot be told. It is trusted here, wherever it was made: Python describes no others.
+    """Return the expiry time of a server context's certificate in seconds since 1970, or None if it is unknown.
+
+    Python parses only certificates that it has verified, so a second in-memory handshake trusts the certificate itself,
+    whoever issued it.
     """
     dialling = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     dialling.check_hostname = False
@@ -376,7 +412,11 @@ def _end_of_shown(listening: ssl.SSLContext) -> int | None:
 
 
 def _reach(dialling: ssl.SSLContext, listening: ssl.SSLContext) -> tuple[ssl.SSLObject, ssl.SSLObject]:
-    """A caller that has been shown the certificate, and its listener, in memory. Raises ssl.SSLError."""
+    """Run an in-memory TLS handshake until the client has the server's certificate, and return (client, server).
+
+    Raises:
+        ssl.SSLError: If the handshake fails.
+    """
     to_server = ssl.MemoryBIO()
     to_client = ssl.MemoryBIO()
     server = listening.wrap_bio(to_server, to_client, server_side=True)
@@ -388,7 +428,11 @@ def _reach(dialling: ssl.SSLContext, listening: ssl.SSLContext) -> tuple[ssl.SSL
 
 
 def _shake_hands(dialling: ssl.SSLContext, listening: ssl.SSLContext, *, is_server_verified: bool) -> dict[str, Any]:
-    """Return what the dialling side's certificate says, as the listening side sees it. Raises ssl.SSLError."""
+    """Complete an in-memory TLS handshake, and return the client's certificate as parsed by the server side.
+
+    Raises:
+        ssl.SSLError: If the handshake fails.
+    """
     dialling.verify_mode = ssl.CERT_REQUIRED if is_server_verified else ssl.CERT_NONE
     _, server = _reach(dialling, listening)
     dialling.verify_mode = ssl.CERT_REQUIRED
@@ -398,15 +442,15 @@ def _shake_hands(dialling: ssl.SSLContext, listening: ssl.SSLContext, *, is_serv
 
 
 class NotTlsError(ConnectionError):
-    """The server there does not speak TLS, or has hung up on it."""
+    """The server closed the connection without responding to the TLS handshake, so it probably does not use TLS."""
 
 
 class TlsLayer(asyncio.Transport, asyncio.Protocol):
-    """The base of both ends of a TLS connection.
+    """The base class for both ends of a TLS connection, which sits between a socket and a `FramedConnection`.
 
     Args:
-        above: the connection.
-        is_named: certificates have to say whose they are.
+        connection: The connection that sends and receives the plaintext.
+        uses_principals: Whether certificates must identify a Copycat member or user.
     """
 
     def __init__(self, above: FramedConnection, *, is_named: bool) -> None:
@@ -417,9 +461,9 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         self._tls: ssl.SSLObject | None = None
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
-        self._receive: Callable[[bytes], object] = self._shake  # what is done with bytes at this stage
+        self._receive: Callable[[bytes], object] = self._shake  # handles incoming bytes in the current stage
 
-    # What the connection above calls
+    # Transport methods, called by the FramedConnection
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         if self._tls is None:
@@ -441,7 +485,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
             try:
                 self._tls.unwrap()
             except ssl.SSLError:
-                pass  # it has said goodbye, and does not wait for the other side to do so
+                pass  # close_notify was sent; do not wait for the peer's
             self._flush()
         self.below.close()
 
@@ -469,24 +513,24 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         return self.below.get_extra_info(name, default)
 
-    # What a `Tap` calls, which has the socket itself. Both raise ssl.SSLError
+    # Called by a BorrowedSocket, which does its own socket I/O. Both methods can raise ssl.SSLError.
 
     def encrypt(self, data: bytes) -> bytes:
-        """Return what carries these bytes."""
+        """Encrypt `data`, and return the TLS records to write to the socket."""
         cast(ssl.SSLObject, self._tls).write(data)
         return self._outgoing.read()
 
     def decrypt(self, data: bytes) -> bytes:
-        """Return what has arrived whole with these bytes."""
+        """Consume bytes read from the socket, and return the plaintext of all TLS records that are now complete."""
         self._incoming.write(data)
         read = cast(ssl.SSLObject, self._tls).read
         parts = []
         with suppress(ssl.SSLWantReadError):
-            while self._incoming.pending and (part := read(RECORD_BYTES)):  # none: the other side has said goodbye
+            while self._incoming.pending and (part := read(RECORD_BYTES)):  # empty after the peer's close_notify
                 parts.append(part)
         return b"".join(parts)
 
-    # What the socket's transport calls
+    # Protocol callbacks, called by the socket's transport
 
     def data_received(self, data: bytes) -> None:
         if not self._above.is_closed:
@@ -501,18 +545,18 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
     def connection_lost(self, exception: Exception | None) -> None:
         self._above.connection_lost(exception)
 
-    # In between
+    # Handshake and record processing
 
     def _write_plain(self, data: bytes | bytearray | memoryview) -> None:
-        """Nothing is said before it is known in which way."""
+        """Discard `data`: nothing may be written until it is known whether the peer uses TLS."""
 
     def _shake(self, data: bytes) -> None:
-        """Take in a part of the handshake."""
+        """Feed received bytes to the TLS handshake."""
         self._incoming.write(data)
         self._step()
 
     def _step(self) -> None:
-        """Go on with the handshake as far as possible."""
+        """Advance the TLS handshake as far as the received data allows."""
         tls = cast(ssl.SSLObject, self._tls)
         try:
             tls.do_handshake()
@@ -527,7 +571,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
             self._secured()
 
     def _secured(self) -> None:
-        """The handshake is over: frames may follow it at once."""
+        """Send the end of the completed handshake, and decrypt any data that arrived with it."""
         self._flush()
         self._read()
 
@@ -536,14 +580,14 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         self._read()
 
     def _read(self) -> None:
-        """Hand up what has arrived whole, together."""
+        """Decrypt all complete TLS records, and pass their plaintext to the connection in a single call."""
         read = cast(ssl.SSLObject, self._tls).read
         incoming = self._incoming
         parts = []
         try:
             while incoming.pending:
                 part = read(RECORD_BYTES)
-                if not part:  # the other side has said goodbye
+                if not part:  # the peer sent close_notify
                     self.below.close()
                     break
                 parts.append(part)
@@ -559,12 +603,12 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
             self.below.write(self._outgoing.read())
 
     def _break_off(self, error: ssl.SSLError) -> None:
-        """Close for this reason. TLS has words for it, which still leave."""
+        """Send any pending TLS alert to the peer, and close the connection because of `error`."""
         self._flush()
         self._above.break_off(self._explain(error))
 
     def _explain(self, error: ssl.SSLError) -> TransportError:
-        """Explain what the other side has done, to follow its name in a sentence."""
+        """Convert an SSL error to a transport error whose message is phrased to follow the peer's name."""
         if isinstance(error, ssl.SSLCertVerificationError):
             return ProtocolError(f"showed a certificate that is not taken: {error.verify_message}")
         if (words := _alert_of(error)) is not None:
@@ -573,16 +617,21 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
 
 
 class DialledTls(TlsLayer):
-    """The dialler's end. The connection above begins when the handshake is over; with `is_named`, only if a member has
-    answered, so that no other process reads the hello.
+    """The client end of a TLS connection.
 
-    `secured` is done then, or has the reason why not: AuthenticationError, NotTlsError, ssl.SSLError.
+    The `FramedConnection` starts only after the TLS handshake. With `uses_principals`, the server must also have
+    presented a member's certificate, so that no other process can read the hello.
+
+    Attributes:
+        secured: A future that completes when the connection starts, or fails with AuthenticationError, NotTlsError or
+            ssl.SSLError.
     """
 
     def __init__(self, above: FramedConnection, context: ssl.SSLContext, host: str, *, is_named: bool) -> None:
         super().__init__(above, is_named=is_named)
         self.secured: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
+        # Whether `connection_made` has been called on the FramedConnection.
         self._is_begun = False  # above
         self._has_heard = False
 
@@ -591,7 +640,7 @@ class DialledTls(TlsLayer):
         self._step()
 
     def abandon(self) -> None:
-        """Wait for `secured` no more."""
+        """Cancel the `secured` future, because the connection attempt has been abandoned."""
         if self.secured.done() and not self.secured.cancelled():
             self.secured.exception()  # so that asyncio does not report it as never retrieved
         self.secured.cancel()
@@ -609,7 +658,7 @@ class DialledTls(TlsLayer):
             )
             return
         self._is_begun = True
-        self._above.connection_made(self)  # its hello leaves together with the end of the handshake
+        self._above.connection_made(self)  # the hello is sent together with the end of the TLS handshake
         if not self.secured.done():
             self.secured.set_result(None)
         super()._secured()
@@ -645,11 +694,14 @@ class DialledTls(TlsLayer):
 
 
 class AcceptedTls(TlsLayer):
-    """The listener's end. The connection above begins at once, so that it is counted, and has a deadline.
+    """The server end of a TLS connection.
+
+    The `FramedConnection` starts before the TLS handshake, so that the connection limit and the handshake timeout
+    apply.
 
     Args:
-        context: gives the newest one.
-        turnstile: lets the steps of handshakes through.
+        context: A function that returns the current SSL context.
+        limiter: Limits the number of handshake steps per event-loop iteration.
     """
 
     def __init__(
@@ -667,8 +719,11 @@ class AcceptedTls(TlsLayer):
         self._above.connection_made(self)
 
     def _begin(self, data: bytes) -> None:
-        """The first byte tells what is spoken. Whether frames without TLS are taken is decided by who reads the hello,
-        and can say so; contexts of a program's own take none."""
+        """Detect from the client's first byte whether it uses TLS or plaintext, and process `data` accordingly.
+
+        Plaintext is passed on, so that the code that reads the hello can accept it or send a readable refusal. With an
+        application's own SSL context, TLS is always required.
+        """
         if data[:1] == FIRST_BYTE or not self._is_named:
             self._tls = self._context().wrap_bio(self._incoming, self._outgoing, server_side=True)
             self._receive = self._shake
@@ -697,7 +752,7 @@ class AcceptedTls(TlsLayer):
 
 
 class Turnstile:
-    """Calls STEPS_MAX steps in a turn of the loop, and the others in the next ones, in order."""
+    """Limits the TLS handshake steps per event-loop iteration, and defers the excess to later iterations, in order."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -705,7 +760,7 @@ class Turnstile:
         self._waiting: deque[Callable[[], None]] = deque()
 
     def let_through(self, step: Callable[[], None]) -> bool:
-        """Call it now, or have it called later; returns whether it was."""
+        """Run `step` now if the limit allows, or else queue it. Return whether it was run."""
         if self._passed == STEPS_MAX:
             self._waiting.append(step)
             return False
@@ -722,7 +777,7 @@ class Turnstile:
 
 
 def _alert_of(error: ssl.SSLError) -> str | None:
-    """Return why the other side refuses this one's certificate, if that is what has happened."""
+    """Return the reason if `error` is a TLS alert in which the peer rejected this side's certificate, or else None."""
     reason = error.reason or ""
     if "ALERT" not in reason or not any(word in reason for word in ("CERTIFICATE", "UNKNOWN_CA", "ACCESS_DENIED")):
         return None

@@ -1,12 +1,14 @@
-"""The interface of transports: connections that carry opaque frames, many at a time.
+"""The transport interfaces: connections that carry batches of opaque frames.
 
-The unit is a list of frames, because batches make throughput. Frames that arrive together are handed over together, and
-frames sent during one turn of the event loop leave in one write. There is no task, future, queue or timer per frame.
+Frames are handled in lists, because batching increases throughput. Frames that arrive together are delivered together,
+and frames sent during one event-loop iteration are written together. There is no task, future, queue or timer per
+frame.
 
-A connection opens with a hello from each side, opaque to the transport. The listener's `accept` answers a hello or
-refuses it. The dialler gets a refusal as a `HandshakeError` with the listener's words.
+A connection starts with a handshake in which each side sends a *hello*, which is opaque to the transport. The server's
+`accept` callback responds to the client's hello, or refuses it. The client receives a refusal as a `HandshakeError`
+with the server's message.
 
-Every object here belongs to the event loop on which it was made, and is only called there.
+Every object here belongs to the event loop on which it was created, and must be used only on that loop.
 """
 
 import enum
@@ -23,28 +25,28 @@ from copycat.util.address import Address
 from copycat.util.data_struct import DataStruct
 
 TlsSource = str | os.PathLike[str] | ssl.SSLContext
-"""A PEM file, a directory, or a context that the program has made itself."""
+"""A source of TLS credentials: a PEM file, a directory, or an SSL context that the application has created."""
 
 SCHEME = "copycat:"
 
 PRINCIPAL = "copycat.principal"
-"""The key, in the ASGI scope of a request, of the caller's Principal; None without a certificate of Copycat's."""
+"""The ASGI scope key for the client's `Principal`. The value is None if the client has no Copycat certificate."""
 
 
 class Role(enum.Enum):
-    """The role that a certificate gives its owner; the first part of the name in it."""
+    """Whether a certificate identifies a cluster member or a user. This is the first part of the certificate's URI."""
 
     MEMBER = "member"
     USER = "user"
 
 
 class Principal(Struct, frozen=True):
-    """The owner of a certificate: a member of the cluster, by its id, or a user, by name.
+    """The identity in a certificate: a cluster member, identified by its id, or a user, identified by name.
 
-    A certificate of Copycat has one URI among its alternative names: `copycat:member/ID` or `copycat:user/NAME`.
+    A Copycat certificate has one URI among its subject alternative names: `copycat:member/ID` or `copycat:user/NAME`.
 
     Attributes:
-        serial: its number, in hexadecimal.
+        serial: The certificate's serial number, in hexadecimal.
     """
 
     role: Role
@@ -52,7 +54,10 @@ class Principal(Struct, frozen=True):
     serial: str
 
     def is_member(self, member_id: str) -> bool:
-        """Whether this is that member. Who was removed comes back under another id: `c` may be `c.2` as well."""
+        """Return whether this certificate identifies the member `member_id`.
+
+        A removed member rejoins under a new id, so the certificate of `c` is also valid for `c.2`.
+        """
         name, dot, number = member_id.rpartition(".")
         is_again = bool(dot) and number.isdecimal() and name == self.name
         return self.role is Role.MEMBER and (member_id == self.name or is_again)
@@ -62,13 +67,15 @@ class Principal(Struct, frozen=True):
 
 
 def uri_of(role: Role, name: str) -> str:
-    """Return the name that stands in a certificate of this member or user."""
+    """Return the subject alternative name URI that identifies a member or user in a certificate."""
     return f"{SCHEME}{role.value}/{quote(name, safe='')}"
 
 
 def principal_of(certificate: Mapping[str, Any] | None) -> Principal | None:
-    """Return whom a certificate, as `ssl` describes one that it has verified, belongs to; None when it does not say, or
-    names several."""
+    """Return the member or user that a verified certificate identifies, given the result of `getpeercert()`.
+
+    Return None unless the certificate has exactly one valid Copycat URI.
+    """
     if not certificate:
         return None
     names = [value for kind, value in certificate.get("subjectAltName", ()) if kind == "URI"]
@@ -82,10 +89,12 @@ def principal_of(certificate: Mapping[str, Any] | None) -> Principal | None:
 
 
 class DialError(ConnectError):
-    """A dial failed before anything was sent that could matter.
+    """A connection attempt failed before any request was sent.
 
-    `reason` is short enough for a list ("connection refused"). `refused` is True only when the host itself
-    answered that nothing listens there: evidence that a process is gone, which a timeout or a reset is not.
+    Attributes:
+        reason: A short description, such as "connection refused".
+        refused: True only if the host itself reported that nothing is listening. Unlike a timeout or a reset, that is
+            evidence that the process is not running.
     """
 
     def __init__(self, address: Address | str, reason: str, *, refused: bool = False) -> None:
@@ -95,22 +104,22 @@ class DialError(ConnectError):
 
 
 def reason_of(error: Exception, address: Address | str) -> str:
-    """Explain why `error` came of talking to `address`, for text that has named the address already."""
+    """Return the message of a connection error without its `address` prefix."""
     return error.reason if isinstance(error, DialError) else str(error).removeprefix(f"{address}: ")
 
 
 class TransportStatistics(DataStruct, frozen=True, kw_only=True):
-    """Counters since the server or transport was made, and the connections open now."""
+    """Traffic counters since a server or transport was created, and the number of currently open connections."""
 
     connections_open: int = 0
     connections_accepted: int = 0  # by `listen`, after their handshake
     connections_refused: int = 0  # by `accept`, or because there were too many
     connections_dialled: int = 0  # by `connect`, after their handshake
-    frames_in: int = 0  # greetings included, both ways
+    frames_in: int = 0  # includes handshake frames, as does `frames_out`
     frames_out: int = 0
     bytes_in: int = 0
     bytes_out: int = 0
-    protocol_errors: int = 0  # connections dropped for what they sent, or failed to send in time
+    protocol_errors: int = 0  # connections dropped for invalid data or a timeout
     connections_unnamed: int = 0  # open now, without a certificate, where TLS is optional
 
     def __add__(self, other: "TransportStatistics") -> "TransportStatistics":
@@ -120,11 +129,13 @@ class TransportStatistics(DataStruct, frozen=True, kw_only=True):
 
 
 class Connection(Protocol):
-    """One side of an open connection.
+    """One end of an open connection.
 
-    `on_close` callbacks run once, never from inside a call to the connection: with None when either side closed
-    in order, else with the error. One added after the end never runs; look at `is_closed` first.
-    `on_writable` callbacks run whenever `writable` becomes True again.
+    Attributes:
+        on_close: Callbacks that run once when the connection closes, never from inside a method of the connection. They
+            receive None if either side closed gracefully, and otherwise the error. A callback that is added later never
+            runs, so check `is_closed` first.
+        on_writable: Callbacks that run whenever `writable` becomes True again.
     """
 
     on_close: list[Callable[["Connection", Exception | None], None]]
@@ -132,68 +143,77 @@ class Connection(Protocol):
 
     @property
     def principal(self) -> Principal | None:
-        """The principal at the other side, for certain; None without TLS, or when it has shown no certificate of
-        Copycat's."""
+        """The peer's authenticated identity, or None without TLS or if the peer presented no Copycat certificate."""
 
     @property
     def peer_hello(self) -> bytes:
-        """The hello the other side sent."""
+        """The payload that the peer sent in the handshake."""
 
     @property
     def remote(self) -> str:
-        """The other side, for people: the address dialled, or where the caller came from."""
+        """The peer's address for display: the address that was dialled, or the client's source address."""
 
     @property
     def is_closed(self) -> bool:
-        """True from the first of `close`, `abort` and the loss of the connection."""
+        """Whether `close` or `abort` has been called, or the connection has been lost."""
 
     @property
     def buffered_bytes(self) -> int:
-        """Bytes sent here that the operating system has not yet taken."""
+        """The number of outgoing bytes that have not yet been passed to the operating system."""
 
     @property
     def writable(self) -> bool:
-        """False while the peer reads too slowly. Sending is still allowed, up to the transport's `max_buffered`;
-        beyond that the connection is aborted."""
+        """Whether the peer is keeping up with the data that is sent to it.
+
+        While this is False, sending is still allowed up to the transport's `max_buffered`. Beyond that, the connection
+        is aborted.
+        """
 
     def send(self, frame: bytes) -> None:
-        """Send a frame at the end of this turn of the loop, or at `flush`. Dropped if the connection is closed.
+        """Queue a frame to be written at the end of this event-loop iteration, or at the next `flush`.
 
-        Raises: TooLargeError if it exceeds the transport's `max_frame`.
+        The frame is discarded if the connection is closed.
+
+        Raises:
+            TooLargeError: If the frame is larger than the transport's `max_frame`.
         """
 
     def send_many(self, frames: list[bytes]) -> None:
-        """Send all these frames, in order, as `send` would. The list is copied."""
+        """Queue all `frames` in order, as `send` does. The list is copied."""
 
     def send_now(self, frames: list[bytes]) -> None:
-        """Send these frames, one at least, and `flush`. Costs less than both, and the loop no further turn."""
+        """Write one or more frames immediately.
+
+        This is cheaper than `send_many` followed by `flush`, and schedules no further event-loop iteration.
+        """
 
     def flush(self) -> None:
-        """Write what was sent so far, now, in one write."""
+        """Write all queued frames immediately, in a single write."""
 
     def pause_reading(self) -> None:
-        """Take nothing more from the peer until `resume_reading`, so that it has to wait."""
+        """Stop reading from the peer until `resume_reading` is called, which applies back-pressure."""
 
     def resume_reading(self) -> None:
-        """Undo `pause_reading`."""
+        """Resume reading from the peer after `pause_reading`."""
 
     def close(self) -> None:
-        """Flush, then close in order. No frame is handed over after this call."""
+        """Flush the queued frames and close the connection gracefully. No frame is delivered after this call."""
 
     def abort(self, error: Exception | None = None) -> None:
-        """Close at once, dropping what is unsent. `on_close` callbacks get `error`."""
+        """Close the connection immediately, discarding unsent data. The `on_close` callbacks receive `error`."""
 
 
 FrameHandler = Callable[[Connection, list[bytes]], None]
-"""Called once with all frames that arrived together; the list is the handler's to keep.
+"""A callback that receives all frames that arrived together. It may keep the list.
 
-It must not wait. If it raises, its connection is aborted and others go on.
+It must not block. If it raises an exception, only its own connection is aborted.
 """
 
 Accept = Callable[[bytes, Connection], bytes]
-"""Answers a dialler's hello with ours, or raises HandshakeError, whose text the dialler gets to read.
+"""A callback that receives a client's hello (handshake payload) and returns the server's hello.
 
-Frames sent on the connection meanwhile leave after our hello.
+To refuse the connection, it raises HandshakeError, whose message is sent to the client. Frames that it sends on the
+connection are written after the server's hello.
 """
 
 
@@ -202,37 +222,42 @@ class Server(Protocol):
 
     @property
     def address(self) -> Address:
-        """The address at which it listens; if port 0 was asked for, with the port it was given."""
+        """The address that the server listens on, with the actual port if port 0 was requested."""
 
     def statistics(self) -> TransportStatistics:
-        """A snapshot of the counters."""
+        """Return a snapshot of this server's connection and traffic counters."""
 
     async def close(self) -> None:
-        """Stop listening and close every connection accepted here. Harmless when repeated."""
+        """Stop listening and close every connection that this server accepted. It is safe to call this twice."""
 
 
 class Transport(Protocol):
-    """Dials and listens."""
+    """The interface for making outgoing connections and listening for incoming connections."""
 
     async def connect(
         self, address: Address, hello: bytes, handler: FrameHandler, *, timeout: float = 5.0
     ) -> Connection:
-        """Dial, exchange hellos and return the open connection, all within `timeout` seconds.
+        """Connect to `address`, complete the handshake within `timeout` seconds, and return the open connection.
 
-        The name is looked up at each call, and that may take longer: who cannot wait so long sets a time of their own.
-        `handler` is not called before this returns to the task that awaits it.
+        The host name is resolved on every call, which is not covered by `timeout`. To limit the total time, the caller
+        must set its own deadline. `handler` is not called until this method has returned to the task that awaits it.
 
-        Raises: DialError; HandshakeError with the listener's words if it refused; ClosedError.
+        Raises:
+            DialError: If the connection cannot be established.
+            HandshakeError: If the server refuses the connection. The message comes from the server.
+            ClosedError: If the transport is closed.
         """
 
     async def listen(self, address: Address, accept: Accept, handler: FrameHandler) -> Server:
-        """Listen until the server is closed. Port 0 means any free port.
+        """Listen on `address` until the returned server is closed. Port 0 means any free port.
 
-        Raises: ConfigurationError when the address cannot be used, saying what to do; ClosedError.
+        Raises:
+            ConfigurationError: If the address cannot be used. The message explains how to fix it.
+            ClosedError: If the transport is closed.
         """
 
     def statistics(self) -> TransportStatistics:
-        """A snapshot of the counters of everything this transport made."""
+        """Return a snapshot of the counters, summed over all of this transport's servers and connections."""
 
     async def close(self) -> None:
-        """Close everything this transport made. Harmless when repeated."""
+        """Close all of this transport's servers and connections. It is safe to call this twice."""
