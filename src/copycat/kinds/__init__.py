@@ -1,1 +1,1 @@
-"""The kinds of resources: what exports, the command line and the console have to know of each."""
+"""Adapters that tell export and import, the command line and the web console how to handle each resource type."""

@@ -1,4 +1,4 @@
-"""Caches, as `ResourceKind` asks for them."""
+"""The `ResourceAdapter` for caches."""
 
 from asyncio import Future
 from collections.abc import AsyncIterator, Iterable
@@ -26,7 +26,7 @@ from copycat.resource.state import rows
 
 
 class CacheKind(ResourceKind):
-    """A cache. An export has what is in it, and not its limit."""
+    """The adapter for `DistributedCache`. An export contains the cache's entries, but not its size limit."""
 
     name = "cache"
     handle = DistributedCache

@@ -1,4 +1,4 @@
-"""Kinds of resources that one session or several hold while others wait, as `ResourceKind` asks for them."""
+"""The adapters for resources that sessions acquire and wait for: locks, elections and semaphores."""
 
 from collections.abc import Mapping
 from typing import Any, Final
@@ -22,20 +22,23 @@ def claim_tables(
     sections: Mapping[str, tuple[str, ...]],
     shows: Mapping[str, Show] = OF_MAPS,
 ) -> dict[str, Any]:
-    """Show who holds and who waits, each with the terms of its claim, and other sections.
+    """Convert the snapshot of a lock-like resource to tables of holders, waiters and any additional `sections`.
 
     Args:
-        shows: as of `tables`.
+        parts: The resource's parts of the snapshot.
+        terms: The field names for the resource-specific values that are stored with each request.
+        sections: The field names of each additional section.
+        converters: Functions that convert encoded fields to JSON values, by field name.
     """
     claim = ("session", "instance", "request", "timer", "token", "terms")
     shown = tables(parts, {"token": ("token",), "held": claim, "line": claim, **_AGES, **sections}, shows)
     for each in (*shown["held"], *shown["line"]):
-        each.update(zip(terms, each.pop("terms"), strict=False))  # some are known of those who hold alone
+        each.update(zip(terms, each.pop("terms"), strict=False))  # some values exist only for holders
     return {**shown, "token": shown["token"][0]["token"]}
 
 
 async def claims_page(reader: PageReader, target: int) -> dict[str, Any]:
-    """Show who holds and who waits, with their names."""
+    """Query a lock-like resource's holders and waiters, with their session names, for the console."""
     holding, waiting, holders, line = await reader.ask_one(target, LINE, LINE_MAX)
     names = await reader.session_names(session for session, *_ in (*holders, *line))
 
@@ -57,7 +60,7 @@ async def claims_page(reader: PageReader, target: int) -> dict[str, Any]:
 
 
 class _ClaimedKind(ResourceKind):
-    """The kind of what sessions hold while others wait."""
+    """The base adapter for resources that sessions acquire while other sessions wait."""
 
     brief = (LINE, 0)
     is_fleeting = is_claimed = True
@@ -67,7 +70,7 @@ class _ClaimedKind(ResourceKind):
 
 
 class _LineKind(_ClaimedKind):
-    """The kind of what one session holds at a time."""
+    """The base adapter for resources that only one session can hold at a time."""
 
     def state(self, parts: list[Any]) -> Any:
         token, holder, *rest = parts
@@ -79,21 +82,21 @@ class _LineKind(_ClaimedKind):
 
 
 class _PermitKind(_ClaimedKind):
-    """The kind of what several sessions hold at a time."""
+    """The base adapter for resources that several sessions can hold at the same time."""
 
     def state(self, parts: list[Any]) -> Any:
         return claim_tables(parts, ("permits", "limit"), {})
 
 
 class LockKind(_LineKind):
-    """A lock."""
+    """The adapter for `DistributedLock`."""
 
     name = "lock"
     handle = DistributedLock
 
 
 class LocksKind(_ClaimedKind):
-    """A lock for each of many things."""
+    """The adapter for `DistributedLocks`, a table with one lock per key."""
 
     name = "lock table"
     handle = DistributedLocks
@@ -103,7 +106,7 @@ class LocksKind(_ClaimedKind):
 
 
 class ElectionKind(_LineKind):
-    """An election."""
+    """The adapter for `DistributedLeaderElection`."""
 
     name = "election"
     handle = DistributedLeaderElection
@@ -111,14 +114,14 @@ class ElectionKind(_LineKind):
 
 
 class SemaphoreKind(_PermitKind):
-    """A semaphore."""
+    """The adapter for `DistributedSemaphore`."""
 
     name = "semaphore"
     handle = DistributedSemaphore
 
 
 class ReadWriteKind(_PermitKind):
-    """A read-write lock."""
+    """The adapter for `DistributedReadWriteLock`."""
 
     name = "read-write lock"
     handle = DistributedReadWriteLock

@@ -1,4 +1,4 @@
-"""The keys of etcd's programs, as `ResourceKind` asks for them."""
+"""The `ResourceAdapter` for the etcd-compatible key-value store."""
 
 from asyncio import Future
 from collections.abc import Iterable
@@ -36,7 +36,7 @@ _decode_range: Final = message_decoder(RangeResponse)
 
 
 class EtcdKind(ResourceKind):
-    """A store of etcd. Keys and values are bytes, most of them text; what goes with a lease is not exported."""
+    """The adapter for `EtcdStore`. Keys and values are bytes, usually text. Keys with a lease are not exported."""
 
     name = "etcd"
     handle = EtcdStore
@@ -81,7 +81,7 @@ class EtcdKind(ResourceKind):
         return True
 
     def state(self, parts: list[Any]) -> Any:
-        """Return the store as it is now, without the past."""
+        """Return the store's current state as JSON values, without its revision history."""
         sections = {
             "revision": ("revision",),
             "kept": ("kept",),
@@ -97,7 +97,7 @@ class EtcdKind(ResourceKind):
     async def page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, Any]:
         begin = prefix.encode()
         behind = key_of(after)
-        end = begin[:-1] + bytes([begin[-1] + 1]) if begin else EVERYTHING  # no text ends with the last byte
+        end = begin[:-1] + bytes([begin[-1] + 1]) if begin else EVERYTHING  # UTF-8 never ends with 0xFF
         page = RangeRequest(behind + b"\0" if behind else begin or b"\0", end, limit=reader.rows)
         everything = RangeRequest(b"\0", EVERYTHING, count_only=True)
         answers = await reader.ask([(target, etcd_machine.READ, encode_message(each)) for each in (everything, page)])
@@ -110,5 +110,5 @@ class EtcdKind(ResourceKind):
 
 
 def _text(data: bytes) -> str:
-    """Bytes that are text to most programs."""
+    """Decode an etcd key or value as UTF-8 for display, escaping any invalid bytes."""
     return data.decode("utf-8", "backslashreplace")

@@ -1,8 +1,8 @@
-"""Keys and values as JSON, and back to exactly the same bytes.
+"""Converts encoded keys and values to JSON, and back to exactly the same bytes.
 
-Neither the servers nor this module know the users' classes: both see canonical bytes. What JSON has is written as it
-is: text, integers of 64 bits, floats, true, false, null, lists, and dicts whose keys are text. Everything else is an
-object with one member, whose name begins with "$":
+Like the servers, this module sees only canonical bytes, never the users' classes. Types that JSON supports are written
+directly: strings, 64-bit integers, floats, true, false, null, lists, and dicts with string keys. Any other value is
+written as an object with a single member, whose name is a type tag that starts with "$":
 
     {"$bytes": base64}   {"$int": digits, beyond 64 bits}   {"$float": "nan", "inf" or "-inf"}
     {"$tuple": [...]}    {"$set": [...]}    {"$frozenset": [...]}    {"$dict": [[key, value], ...]}
@@ -10,10 +10,10 @@ object with one member, whose name begins with "$":
     {"$timedelta": [days, seconds, microseconds]}
     {"$registered": [id, fields, the name of an Enum's member, or {"$bytes"} of its own serializer]}
     {"$enum": [id, name]}   as a key
-    {"$encoded": value}     the bytes of that value, in the state of a user's own state machine
+    {"$encoded": value}     the encoding of that value, in the state of a user-defined state machine
     {"$raw": base64}        bytes that no Serializer of this release writes
 
-A user's dict that looks like one of these is written as a "$dict".
+A user's dict that looks like one of these tagged objects is written as a "$dict".
 """
 
 from base64 import b64decode, b64encode
@@ -59,13 +59,13 @@ _LEAVES: Final[dict[str, tuple[Any, Callable[[str], Any]]]] = {
     "$time": (time, time.fromisoformat),
 }
 _MARKS: Final = {LEAVES[kind][0]: mark for mark, (kind, _) in _LEAVES.items()}
-_LENGTH_BYTES: Final = 2  # of a member of a tuple that is a key
+_LENGTH_BYTES: Final = 2  # the size of each element's length prefix in a tuple key
 
 Ext = msgspec.msgpack.Ext
 
 
 class _Extension(NamedTuple):
-    """One of the encoding's own types, not looked into yet. It can be the key of a dict."""
+    """An undecoded MessagePack extension. Unlike msgspec's `Ext`, it can be used as a dict key."""
 
     code: int
     data: bytes
@@ -79,7 +79,7 @@ _decode: Final = msgspec.msgpack.Decoder(ext_hook=lambda code, data: _Extension(
 
 
 def show_value(data: bytes) -> Any:
-    """Show an encoded value in JSON."""
+    """Convert an encoded value to its JSON form, or to `{"$raw": ...}` if that would not preserve the exact bytes."""
     try:
         value = _decode(data)
         shown = value if _is_plain(value) else _show(value)
@@ -91,7 +91,7 @@ def show_value(data: bytes) -> Any:
 
 
 def show_part(data: bytes) -> Any:
-    """`show_value` of a part of a machine's state, of which attributes are encoded by themselves."""
+    """Convert one part of a state machine's snapshot to JSON, also decoding a separately encoded attribute in it."""
     shown = show_value(data)
     match shown:
         case [str(name), {"$bytes": str(inner)}]:
@@ -102,10 +102,14 @@ def show_part(data: bytes) -> Any:
 
 
 def read_value(shown: Any) -> bytes:
-    """The encoded value for which `shown` stands. Raises DecodeError."""
+    """Convert the JSON form of a value back to its encoded bytes.
+
+    Raises:
+        DecodeError: If the JSON is not a valid value.
+    """
     try:
         return _encode(shown if _is_plain(shown) else _pack(shown))
-    except OverflowError:  # an integer beyond 64 bits among plain ones
+    except OverflowError:  # the value contains an integer over 64 bits
         return _encode(_pack(shown))
     except RecursionError:
         raise DecodeError("the value is nested too deeply") from None
@@ -114,7 +118,7 @@ def read_value(shown: Any) -> bytes:
 
 
 def _is_plain(value: Any) -> bool:
-    """Whether it is the same in JSON and MessagePack at a glance; most values are."""
+    """Check quickly whether a value is the same in JSON and in MessagePack, and so needs no conversion."""
     kind = value.__class__
     if kind is dict:
         return (
@@ -162,7 +166,7 @@ def _show_extension(value: _Extension) -> Any:
 
 
 def _pack(shown: Any) -> Any:
-    """Return what MessagePack encodes to the value."""
+    """Convert the JSON form of a value to an object that msgspec encodes to the value's canonical bytes."""
     kind = shown.__class__
     if kind is dict:
         if len(shown) == 1:
@@ -178,7 +182,11 @@ def _pack(shown: Any) -> Any:
 
 
 def _pack_marked(mark: str, body: Any) -> Any:
-    """Raises DecodeError for a mark that is none, and for what it cannot mean."""
+    """Convert a tagged JSON object, such as `{"$set": [...]}`, to an object that msgspec can encode.
+
+    Raises:
+        DecodeError: If the tag is unknown, or the body is invalid for the tag.
+    """
     try:
         if mark in _LEAVES:
             kind, read = _LEAVES[mark]
@@ -265,11 +273,11 @@ _PACKERS: Final[dict[str, Callable[[Any], Any]]] = {
 }
 
 
-# -- what is neither --------------------------------------------------------------------------------------------------
+# -- raw bytes ---------------------------------------------------------------------------------------------------------
 
 
 def show_bytes(data: bytes) -> Any:
-    """Show bytes that are text as a rule: text, or {"$bytes"} if they are none."""
+    """Convert raw bytes to a JSON string if they are valid UTF-8, and otherwise to `{"$bytes": base64}`."""
     try:
         return data.decode()
     except UnicodeDecodeError:
@@ -277,7 +285,11 @@ def show_bytes(data: bytes) -> Any:
 
 
 def read_bytes(shown: Any) -> bytes:
-    """The bytes for which `shown` stands. Raises DecodeError."""
+    """Convert a JSON string or a `{"$bytes": base64}` object back to raw bytes.
+
+    Raises:
+        DecodeError: If the JSON is neither.
+    """
     try:
         if shown.__class__ is str:
             return str(shown).encode()
@@ -288,14 +300,14 @@ def read_bytes(shown: Any) -> bytes:
     raise DecodeError(f"{shown!r} is neither text nor marked as $bytes")
 
 
-# -- for people --------------------------------------------------------------------------------------------------------
+# -- human-readable output ---------------------------------------------------------------------------------------------
 
 
 def plainly(show: Callable[[bytes], Any], data: bytes) -> Any:
-    """Show the bytes as `show` does, but without marks for what can be read without: a tuple is a list, a UUID text.
+    """Convert `data` to JSON with `to_json`, and remove the type tags to make it easier to read.
 
-    Bytes are {"bytes": hex}, and so is what only the users' programs know. A dict with other keys than text is a list
-    of {"pairs"}.
+    For example, a tuple becomes a list and a UUID becomes a string. Bytes, and values that only the user's program can
+    decode, become `{"bytes": hex}`. A dict with non-string keys becomes `{"pairs": [...]}`.
     """
     try:
         return _unmark(show(data))
@@ -304,7 +316,11 @@ def plainly(show: Callable[[bytes], Any], data: bytes) -> Any:
 
 
 def _unmark(shown: Any) -> Any:
-    """Raises KeyError for a mark that has no plain form."""
+    """Replace the tagged objects in a JSON value with their untagged, human-readable forms.
+
+    Raises:
+        KeyError: If a tag has no untagged form.
+    """
     if shown.__class__ is list:
         return [*map(_unmark, shown)]
     if shown.__class__ is not dict:
@@ -331,7 +347,7 @@ _PLAIN: Final[dict[str, Callable[[Any], Any]]] = {
 
 
 def show_key(data: bytes) -> Any:
-    """Show the canonical bytes of a key, or of a member of a set, in JSON."""
+    """Convert an encoded map key or set member to its JSON form."""
     try:
         shown = _show_key(data)
         if read_key(shown) == data:
@@ -342,8 +358,13 @@ def show_key(data: bytes) -> Any:
 
 
 def read_key(shown: Any) -> bytes:
-    """The canonical bytes for which `shown` stands. Raises DecodeError; SerializationError and TooLargeError as
-    `encode_key` does."""
+    """Convert the JSON form of a key back to its canonical bytes.
+
+    Raises:
+        DecodeError: If the JSON is not a valid key.
+        SerializationError: If `encode_key` does not accept the key.
+        TooLargeError: If `encode_key` finds the key too large.
+    """
     if shown.__class__ is str:
         return encode_key(shown)
     data = _read_key(shown)

@@ -1,4 +1,4 @@
-"""Queues, as `ResourceKind` asks for them."""
+"""The `ResourceAdapter` for queues."""
 
 from asyncio import Future
 from collections.abc import AsyncIterator, Iterable
@@ -26,7 +26,7 @@ from copycat.resource.state import rows
 
 
 class QueueKind(ResourceKind):
-    """A queue. It may hold two items that are equal, and each says itself when it is due."""
+    """The adapter for `DistributedQueue`. A queue may hold equal items, and each item stores its own due time."""
 
     name = "queue"
     is_claimed = is_awaited = True
@@ -82,7 +82,7 @@ class QueueKind(ResourceKind):
     async def page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, Any]:
         questions = (queue_machine.SIZE,), (queue_machine.DEAD, 0), (queue_machine.DEAD_AND_WHY, 0)
         size, dead, explained = await reader.ask([(target, *each) for each in questions])
-        # Members of an earlier release do not know why.
+        # Members that run an earlier release do not report why an item was dead-lettered.
         why = {} if is_error(explained) else dict(zip(explained[::4], explained[3::4], strict=True))
         dead_rows = [
             {"id": id_, "attempts": attempts, "why": why.get(id_, ""), **value_text(data)}
@@ -105,7 +105,10 @@ class QueueKind(ResourceKind):
 
 
 async def _listed(reader: PageReader, target: int) -> dict[str, Any]:
-    """Show the first items that wait, and those that workers have. Members of an earlier release list none."""
+    """Query a queue's first waiting items and the items that workers have taken, for the console.
+
+    Both lists are empty if the members run an earlier release.
+    """
     pages = await reader.ask([(target, each, reader.rows) for each in (queue_machine.NEXT, queue_machine.TAKEN)])
     waiting, taken = ([] if is_error(page) else [*rows(page, 5)] for page in pages)
     names = await reader.session_names(session for *_, session in taken) if taken else {}
@@ -125,10 +128,6 @@ async def _listed(reader: PageReader, target: int) -> dict[str, Any]:
 
 
 def _notes(id_: bytes | None, keep_ms: int, rest_ms: int) -> dict[str, Any]:
-    """Return what an item has on its line besides.
-
-    Args:
-        rest_ms: of its time to live; it has none if that is not positive.
-    """
+    """Return the optional export fields of a queue item. `ttl_ms` is omitted unless the remaining time is positive."""
     named = {} if id_ is None else {"id": show_key(id_)}
     return {**named, **({"keep_id_ms": keep_ms} if keep_ms else {}), **({"ttl_ms": rest_ms} if rest_ms > 0 else {})}

@@ -1,4 +1,4 @@
-"""Sets, as `ResourceKind` asks for them."""
+"""The `ResourceAdapter` for sets."""
 
 from asyncio import Future
 from collections.abc import AsyncIterator, Iterable
@@ -27,7 +27,7 @@ from copycat.kinds.notation import read_key, show_key
 
 
 class SetKind(ResourceKind):
-    """A set."""
+    """The adapter for `DistributedSet`."""
 
     name = "set"
     handle = DistributedSet

@@ -1,4 +1,4 @@
-"""Topics, as `ResourceKind` asks for them."""
+"""The `ResourceAdapter` for topics."""
 
 from collections.abc import AsyncIterator
 from typing import Any
@@ -9,7 +9,7 @@ from copycat.kinds.kind import AUDIENCE, Asked, PageReader, ResourceKind, Told, 
 
 
 class TopicKind(ResourceKind):
-    """A topic."""
+    """The adapter for `DistributedTopic`."""
 
     name = "topic"
     handle = DistributedTopic

@@ -1,4 +1,4 @@
-"""Resources as lines of JSON: between clusters and releases, and out of Copycat."""
+"""Exports and imports resources as JSON Lines, to move data between clusters and releases, or out of Copycat."""
 
 from copycat.portable.exporting import Export, export_state
 from copycat.portable.importing import Import, Importable, import_state
