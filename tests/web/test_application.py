@@ -160,7 +160,7 @@ async def test_a_member_that_has_not_begun_is_starting() -> None:
     assert (await ask(application, "/livez")).text == "live: not open\n"
     for path in ("/readyz", "/metrics"):
         response = await ask(application, path)
-        assert (response.status, response.text) == (503, "not ready: a starts, or has closed\n")
+        assert (response.status, response.text) == (503, "not ready: a is starting, or has closed\n")
 
 
 async def test_other_paths_are_those_of_others() -> None:
@@ -176,7 +176,7 @@ async def test_other_paths_are_those_of_others() -> None:
 async def test_a_shared_directory_answers_wherever_its_member_runs(tmp_path: Path) -> None:
     first, second = copycat.open(tmp_path, shared=True), copycat.open(tmp_path, shared=True)
     here, there = MemberApplication(first), MemberApplication(second)  # type: ignore[arg-type]  # both are SharedCopycats
-    assert (await ask(there, "/readyz")).text == "not ready: it starts, or has closed\n"
+    assert (await ask(there, "/readyz")).text == "not ready: it is starting, or has closed\n"
     async with first, second:
         assert [(await ask(here, path)).text for path in ("/livez", "/readyz")] == ["live\n", "ready\n"]
         assert 'copycat_role{role="leader"} 1\n' in (await ask(here, "/metrics")).text

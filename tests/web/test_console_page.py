@@ -317,11 +317,12 @@ def test_pages_have_as_many_entries_as_find_room_and_an_empty_one_leads_back(
     for numbers in ("11 to 20", "21 to 30"):
         browser.run("document.querySelector('#content [data-id=next]').click()")
         browser.wait_for("document.getElementById('content').innerText.includes(arguments[0])", f"{numbers} of 1,204")
-    browser.run("opened.pages.push({ after: 'ff', number: 1205 }); soon(showResource)")  # as if those were deleted
-    browser.wait_for("opened.pages.length === 3 && timers.has(showResource)")
+    # Act as if the entries of the next page had been deleted.
+    browser.run("selection.pages.push({ after: 'ff', number: 1205 }); scheduleRefresh(showResource)")
+    browser.wait_for("selection.pages.length === 3 && refreshTimers.has(showResource)")
     assert "21 to 30 of 1,204" in browser.text
-    browser.run("listed.befores.push(1e9); soon(showSessions)")
-    browser.wait_for("listed.befores.length === 1")
+    browser.run("sessionPaging.cursors.push(1e9); scheduleRefresh(showSessions)")
+    browser.wait_for("sessionPaging.cursors.length === 1")
     assert browser.complaints() == []
 
 
@@ -358,5 +359,5 @@ def test_who_may_see_little_is_told_so_and_not_that_all_is_well_or_empty(
     browser.wait_for("document.body.innerText.includes('There are none that you may see.')")
     browser.wait_for("document.getElementById('state').innerText.includes('Only users who may administer')")
     assert browser.text.count("You may not see this.") == 2
-    assert not any(each in browser.text for each in ("All members are well", "There are no resources yet"))
+    assert not any(each in browser.text for each in ("All members are healthy", "There are no resources yet"))
     browser.complaints()  # of sessions, which it may not list

@@ -33,7 +33,7 @@ def test_so_does_one_without_await() -> None:
 
 @pytest.mark.parametrize(
     ("cc", "address", "why"),
-    [(None, ANY_PORT, "what copycat.open gives"), (copycat.open(), "0.0.0.0:2379", "is open to other hosts")],
+    [(None, ANY_PORT, "from copycat.open"), (copycat.open(), "0.0.0.0:2379", "is open to other hosts")],
 )
 def test_what_cannot_be_meant_is_refused(cc: object, address: str, why: str) -> None:
     with pytest.raises(ConfigurationError, match=why):

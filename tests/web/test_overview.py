@@ -43,7 +43,7 @@ def test_what_several_members_report_comes_once_with_one_advice() -> None:
         "Member a takes 91 MiB; member b takes 92 MiB",
         KINDS["low_memory"].todo,
     )
-    assert (other["title"], other["text"]) == ("b stood still", "It stood still for 16 min")
+    assert (other["title"], other["text"]) == ("b stalled", "It stood still for 16 min")
     assert (problem["stops_writes"], other["stops_writes"]) == (True, False)
 
 

@@ -89,7 +89,7 @@ class MetricsApplication:
 
 def _require_reading(scope: Scope) -> None:
     if scope["method"] not in ("GET", "HEAD"):
-        raise HttpError(405, "this can only be read")
+        raise HttpError(405, "only GET and HEAD are allowed")
 
 
 async def _answer_runbook(scope: Scope, send: Send, addresses: str) -> None:
@@ -224,10 +224,10 @@ class WatchedServer:
             if loop is not None:
                 return await run_on(loop, ask(), seconds=ANSWER_SECONDS)
         except TimeoutError:
-            raise HttpError(503, f"not ready: {own} is busy, or starts") from None
+            raise HttpError(503, f"not ready: {own} is busy, or still starting") from None
         except ClosedError:
             pass
-        raise HttpError(503, f"not ready: {own} starts, or has closed")
+        raise HttpError(503, f"not ready: {own} is starting, or has closed")
 
 
 class WatchedDirectory:
@@ -258,7 +258,7 @@ class WatchedDirectory:
     async def ready(self) -> str:
         loop = self._cc.loop
         if loop is None:
-            raise HttpError(503, "not ready: it starts, or has closed")
+            raise HttpError(503, "not ready: it is starting, or has closed")
         health = await run_on(loop, self._cc.health(), seconds=2 * HEALTH_SECONDS)
         if not health.ready:
             raise HttpError(503, f"not ready: {health.why_not}")

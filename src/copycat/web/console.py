@@ -71,7 +71,7 @@ PAGES: Final = {
 
 FOREIGN: Final = (
     "the console answers programs of this host only: open it there, or through `ssh -L` or `kubectl port-forward`. "
-    "To show it to others, mount Console(cc, allow=...) where your program knows who they are"
+    "To show it to others, mount Console(cc, allow=...) in a program that authenticates its users"
 )
 
 
@@ -114,7 +114,7 @@ class Console:
             await self._act(scope, receive)
             await answer_json(send, {}, headers=GUARDS)
         elif scope["method"] not in ("GET", "HEAD"):
-            raise HttpError(405, "this can only be read")
+            raise HttpError(405, "only GET and HEAD are allowed")
         elif path in PAGES:
             name, kind = PAGES[path]
             await answer(send, _read(name), kind=kind, headers=[*GUARDS, ("cache-control", "no-cache")])
@@ -125,7 +125,7 @@ class Console:
             asked = {name: values[-1] for name, values in parse_qs(query).items()}
             await answer_json(send, await _or_refused(READERS[path](self._source, asked)), headers=FRESH)
         else:
-            raise HttpError(404, "there is nothing here; the console begins one level up")
+            raise HttpError(404, "there is nothing here; the console is one level up")
 
     async def _act(self, scope: Scope, receive: Receive) -> None:
         """Log and perform the action that the request body `{"action": name, "of": …}` describes.
@@ -143,7 +143,7 @@ class Console:
         kind, do = ACTIONS[name]
         of = asked.get("of")
         if type(of) is not kind:
-            raise HttpError(400, f"{name!r} is not said with of={of!r:.50}")
+            raise HttpError(400, f"invalid argument for {name!r}: of={of!r:.50}")
         await self._require_allowed(scope, name)
         client = scope.get("client")
         who = client[0] if client else "an unknown caller"
@@ -178,7 +178,7 @@ async def _or_refused(work: Awaitable[T]) -> T:
     except (ConfigurationError, SerializationError, TooLargeError) as error:
         raise HttpError(400, str(error)) from error
     except TimeoutError as error:
-        raise HttpError(503, "the member does not answer: it is very busy, or stands still") from error
+        raise HttpError(503, "the member does not answer: it is very busy, or stalled") from error
     except CopycatError as error:
         raise HttpError(503, str(error)) from error
 
@@ -264,7 +264,7 @@ async def sessions(source: Source, asked: Asked) -> dict[str, Any]:
     """Return one page of the sessions after the id `after`, oldest first, whose names contain `name`."""
     after = asked.get("after", "0")
     if not (after.isascii() and after.isdigit()):
-        raise HttpError(400, f"sessions are listed after the number of one, not {after!r:.50}")
+        raise HttpError(400, f"after must be a session id, not {after!r:.50}")
     reader = PageReader(source.ask)
     rows = await reader.ask_one(CATALOG, SESSIONS, int(after), reader.rows + 1, asked.get("name", ""))
     shown = {id_: {"id": id_, "name": name, "timeout_ms": timeout_ms} for id_, timeout_ms, name in rows[: reader.rows]}

@@ -101,14 +101,16 @@ class Meter:
         self._look_at_resources(driver)
         return [
             *_problems(server, status),
-            _one("entries_total", COUNTER, "Entries of clients that were written", server.health.history.written),
+            _one("entries_total", COUNTER, "Client entries written to the log", server.health.history.written),
             *_consensus(status, driver),
             *_storage(status, driver),
             *_memory(server),
             *_clients(status, driver),
             _by("resources", GAUGE, "Resources by type", "type", self._resources),
             *self._queue_lengths(driver, QUEUES_MAX if names_paths else 0),
-            Metric("build_info", GAUGE, "Always 1: what runs here", ("version", "id", "cluster"), {build: 1}),
+            Metric(
+                "build_info", GAUGE, "Always 1; labels identify this build", ("version", "id", "cluster"), {build: 1}
+            ),
         ]
 
     def _queue_lengths(self, driver: Driver | None, named: int) -> Iterator[Metric]:
@@ -119,8 +121,8 @@ class Meter:
             if isinstance(machine := hosts[target].machine, QueueMachine):
                 for counts, length in zip((waiting, aside), machine.lengths(), strict=True):
                     counts[path if number < named else ""] += length
-        yield _by("queue_items", GAUGE, "Items that wait; without a path: in all other queues", "path", waiting)
-        yield _by("queue_items_set_aside", GAUGE, "Items that failed too often, likewise", "path", aside)
+        yield _by("queue_items", GAUGE, "Waiting items; an empty path sums all other queues", "path", waiting)
+        yield _by("queue_items_set_aside", GAUGE, "Dead-lettered items, which failed too often", "path", aside)
 
     def _look_at_resources(self, driver: Driver | None) -> None:
         """Recount the resources by type, and list the queues, if the set of resources has changed.
@@ -141,16 +143,16 @@ def _problems(server: RaftServer, status: Status) -> Iterator[Metric | Durations
     health = server.health
     current = {problem.name for problem in status.problems}
     events = {name: count for name, count in health.problems.counts.items() if not name.endswith(OVER)}
-    yield _by("problem", GAUGE, "1 while this is wrong", "problem", {name: name in current for name in KINDS})
-    yield _by("events_total", COUNTER, "Problems that began, and what else has happened", "event", events)
-    yield _one("leader_changes_total", COUNTER, "How often another member led, or one again", health.leader_changes)
+    yield _by("problem", GAUGE, "1 while the problem is active", "problem", {name: name in current for name in KINDS})
+    yield _by("events_total", COUNTER, "Problems that started, and other events", "event", events)
+    yield _one("leader_changes_total", COUNTER, "Leader changes, including re-elections", health.leader_changes)
     yield _one(
         "certificate_end_timestamp_seconds",
         GAUGE,
-        "When its first certificate ends; 0 without TLS",
+        "Earliest expiry time of this member's certificates; 0 without TLS",
         health.certificate_end or 0,
     )
-    yield _durations("loop_lag_seconds", "How late the event loop was, looked at about once a second", health.lateness)
+    yield _durations("loop_lag_seconds", "Event loop lag, sampled about once a second", health.lateness)
 
 
 def _consensus(status: Status, driver: Driver | None) -> Iterator[Metric | Durations]:
@@ -163,10 +165,10 @@ def _consensus(status: Status, driver: Driver | None) -> Iterator[Metric | Durat
     commits = driver.commits.durations if driver is not None else Histogram()
     yield _by("role", GAUGE, "1 for the role of this member", "role", {name: name == status.role for name in ROLES})
     yield _one("has_leader", GAUGE, "Whether this member reaches a leader", status.leader is not None)
-    yield _one("term", GAUGE, "Term of consensus", status.term)
+    yield _one("term", GAUGE, "Current Raft term", status.term)
     yield _by("member_reachable", GAUGE, "Whether another member can be reached from here", "member", reachable)
-    yield _by("member_lag_entries", GAUGE, "Entries that a member lacks, as its leader knows", "member", lacking)
-    yield _durations("commit_duration_seconds", "From a leader's log to its state, for each block", commits)
+    yield _by("member_lag_entries", GAUGE, "Entries that a member lacks, as seen by the leader", "member", lacking)
+    yield _durations("commit_duration_seconds", "Time from appending a block to applying it, on the leader", commits)
 
 
 def _storage(status: Status, driver: Driver | None) -> Iterator[Metric | Durations]:
@@ -177,22 +179,24 @@ def _storage(status: Status, driver: Driver | None) -> Iterator[Metric | Duratio
         flushes = driver.flusher.durations
         needed = driver.snapshots.space.mark_bytes
         taken_ms = driver.snapshots.taker.newest_ms
-    yield _one("commit_index", GAUGE, "Last entry that is committed", status.commit_index)
-    yield _one("applied_index", GAUGE, "Last entry that the state has", status.applied_index)
+    yield _one("commit_index", GAUGE, "Index of the last committed entry", status.commit_index)
+    yield _one("applied_index", GAUGE, "Index of the last applied entry", status.applied_index)
     yield _one("snapshot_index", GAUGE, "Last entry in the newest snapshot", status.snapshot_index)
-    yield _one("snapshot_timestamp_seconds", GAUGE, "When that entry was written", taken_ms / 1000)
-    yield _one("checked_index", GAUGE, "Last entry at which this state was that of the majority", status.checked_index)
+    yield _one("snapshot_timestamp_seconds", GAUGE, "Time of the newest snapshot's last entry", taken_ms / 1000)
+    yield _one("checked_index", GAUGE, "Last index at which the state matched the majority", status.checked_index)
     yield _one("log_first_index", GAUGE, "First entry in the log", status.first_index)
-    yield _one("disk_free_bytes", GAUGE, "Room on the disk; 0 where it is not measured", status.free_bytes or 0)
-    yield _one("disk_needed_bytes", GAUGE, "With less room than this a leader takes no commands", needed)
+    yield _one("disk_free_bytes", GAUGE, "Free disk space; 0 if not measured", status.free_bytes or 0)
+    yield _one("disk_needed_bytes", GAUGE, "Free disk space below which a leader refuses commands", needed)
     yield _durations("flush_duration_seconds", "Flushes of the log to disk", flushes)
 
 
 def _memory(server: RaftServer) -> Iterator[Metric | Durations]:
     used = server.memory.used_bytes or 0
     limit = server.memory.limit_bytes
-    yield _one("memory_bytes", GAUGE, "What the process takes; 0 where it is not measured", used)
-    yield _one("memory_limit_bytes", GAUGE, "Beyond it a leader takes only removals; 0 for none", limit)
+    yield _one("memory_bytes", GAUGE, "Memory used by the process; 0 if not measured", used)
+    yield _one(
+        "memory_limit_bytes", GAUGE, "Memory use above which a leader accepts only removals; 0 for no limit", limit
+    )
 
 
 def _clients(status: Status, driver: Driver | None) -> Iterator[Metric | Durations]:
@@ -201,9 +205,9 @@ def _clients(status: Status, driver: Driver | None) -> Iterator[Metric | Duratio
     expired = driver.requests.expired if driver is not None else 0
     yield _one("sessions", GAUGE, "Open sessions of the cluster", status.sessions)
     yield _one("clients", GAUGE, "Clients connected to this member", status.clients)
-    yield _one("sessions_expired_total", COUNTER, "Sessions that ended by their timeout", expired)
-    yield _by("rejected_total", COUNTER, "Batches of commands that were not taken", "reason", rejected)
-    yield _one("protocol_errors_total", COUNTER, "Connections closed for what they sent", status.protocol_errors)
+    yield _one("sessions_expired_total", COUNTER, "Sessions that expired", expired)
+    yield _by("rejected_total", COUNTER, "Rejected batches of commands", "reason", rejected)
+    yield _one("protocol_errors_total", COUNTER, "Connections closed for protocol errors", status.protocol_errors)
 
 
 def _one(name: str, kind: str, text: str, value: float) -> Metric:

@@ -212,7 +212,7 @@ class ClientSource:
 
     async def take_snapshot(self) -> None:
         """Raise ConfigurationError, because only a member can take a snapshot."""
-        raise ConfigurationError("a snapshot is taken by a member, and this is the console of a client")
+        raise ConfigurationError("only a member's console can take a snapshot, and this is a client's console")
 
 
 async def _answers_of(client: RaftClient, questions: Sequence[Question]) -> list[Any]:
@@ -227,13 +227,13 @@ async def _answers_of(client: RaftClient, questions: Sequence[Question]) -> list
 def _loop_of(opened: RaftServer | RaftClient) -> asyncio.AbstractEventLoop:
     """Return the event loop of a server or client, or raise ClosedError if it is not open."""
     if opened.loop is None:
-        raise ClosedError("the Copycat of this console is not open: open it before requests come")
+        raise ClosedError("the Copycat of this console is not open: open it before serving requests")
     return opened.loop
 
 
 def _result_of(answer: bytes | None) -> Any:
     if answer is None:
-        return TooLargeError("the answer does not fit a frame")
+        return TooLargeError("the result does not fit in a frame")
     (result,) = decode_results(answer)
     if isinstance(result, OperationFailure):
         return application_error(result.kind, result.message, result.outcome)
@@ -269,12 +269,12 @@ TITLES: Final = {
     "not_replaced": "A member was removed and not replaced",
     "left_behind": "A member is left behind",
     "far_apart": "Members are too far apart for their election timeout",
-    "etcd_open": "Clients of etcd need no right, though permissions are on",
-    "certificate_ends": "The certificate of {member} ends",
+    "etcd_open": "The etcd gateway admits every client, although permissions are on",
+    "certificate_ends": "The certificate of {member} expires soon, or has expired",
     "wrong_clock": "The clock of {member} is wrong",
     "slow_disk": "Slow disk at {member}",
-    "slow_loop": "{member} stood still",
-    "unsteady": "The leader changes again and again",
+    "slow_loop": "{member} stalled",
+    "unsteady": "The leader keeps changing",
     "sessions_lost": "Many clients were lost at once",
     "no_snapshot": "{member} cannot take a snapshot",
     "over_quota": "A team has reached its quota",
