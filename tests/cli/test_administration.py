@@ -327,12 +327,12 @@ async def test_who_may_not_administer_is_told_who_may(run: Run) -> None:
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [
-        (["grant", "orders", "fly", "--members", "h:1"], "'fly' is no right: there are read, write, create, lock"),
+        (["grant", "orders", "fly", "--members", "h:1"], "'fly' is not a right: choose from read, write, create, lock"),
         (["grant", "orders", "read"], "name the members: --members host:port,..."),
-        (["access", "show", "--user", "ann"], "--user, --since and --until go with `copycat access log`"),
-        (["access", "log", "--since", "monday"], "'monday' is no time: write how long ago"),
+        (["access", "show", "--user", "ann"], "--user, --since and --until are only for `copycat access log`"),
+        (["access", "log", "--since", "monday"], "'monday' is not a time: write an age"),
         (["access", "log", "--since", "1h", "--until", "2h"], "--since is later than --until"),
-        (["quota", "set", "--path", "a", "--bytes", "1M"], "'1M' is no number of bytes, and no size"),
+        (["quota", "set", "--path", "a", "--bytes", "1M"], "'1M' is not a number of bytes or a size"),
         (["access", "perhaps"], "invalid choice: 'perhaps'"),
     ],
 )

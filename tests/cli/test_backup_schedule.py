@@ -167,4 +167,4 @@ def test_a_cluster_that_cannot_be_told_gets_its_backups_all_the_same(
         host.run((7 * HOUR, nothing))
 
     assert len(host.there) == 2
-    assert caplog.text.count("may miss it: refused") == 2
+    assert caplog.text.count("may report it as missing: refused") == 2

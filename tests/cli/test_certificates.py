@@ -73,7 +73,7 @@ def test_nothing_is_written_over_unless_it_is_to_be_renewed(
     assert make("--members", "d,b") == 1
     assert "certificates/b.pem is there already: leave it out, or give --renew" in capsys.readouterr().err
     assert make("--members", "a,d", "--renew") == 1
-    assert "certificates/d.pem is not there to be renewed: leave out --renew" in capsys.readouterr().err
+    assert "certificates/d.pem does not exist: leave out --renew" in capsys.readouterr().err
     assert {file: file.read_bytes() for file in directory.iterdir()} == before
 
     assert make("--members", "b", "--renew") == 0
@@ -136,7 +136,7 @@ def test_a_new_ca_is_not_made_by_mistake(
     ("arguments", "words"),
     [
         ((), "name who is to get a certificate"),
-        (("--members", "a,../b"), "'../b' is no name"),
+        (("--members", "a,../b"), "'../b' is invalid"),
         (("--members", "a,b", "--users", "b"), "b is a member and a user"),
     ],
 )

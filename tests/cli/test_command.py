@@ -105,7 +105,7 @@ def test_a_list_in_the_file_is_the_same_as_its_parts_with_commas(tmp_path: Path)
     assert resolved("--config", str(file), settings=settings).members == "a=h:1,b=h:2"
 
     file.write_text('[server.members]\na = "h:1"\n')
-    with pytest.raises(SettingError, match="members: it is a table, and should be a text"):
+    with pytest.raises(SettingError, match="members: expected a string, not a table"):
         resolved("--config", str(file), settings=settings)
 
 
@@ -182,7 +182,7 @@ def test_a_file_is_read_as_windows_saves_it(tmp_path: Path, data: bytes) -> None
     [
         (WINDOWS.encode("cp1252"), "perhaps Windows-1252, in which the byte 0xe4 of line 2 is 'ä': save it as UTF-8"),
         (WINDOWS.encode("utf-16-le"), "looks like UTF-16 without a byte order mark: save it as UTF-8"),
-        (WINDOWS.encode("utf-16")[:-1], "begins as UTF-16 and continues otherwise: save it as UTF-8"),
+        (WINDOWS.encode("utf-16")[:-1], "has a UTF-16 byte order mark, but other content: save it as UTF-8"),
     ],
 )
 def test_a_file_in_another_encoding_is_refused_with_its_name(tmp_path: Path, data: bytes, expected: str) -> None:

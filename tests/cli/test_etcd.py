@@ -210,7 +210,7 @@ def test_beyond_this_host_it_shows_the_certificate_of_the_member(tmp_path: Path)
 @pytest.mark.parametrize(
     ("flags", "why"),
     [
-        (["--etcd", "127.0.0.1:0"], "--etcd needs a port of its own"),
+        (["--etcd", "127.0.0.1:0"], "--etcd needs a fixed port"),
         (["--etcd", "0.0.0.0:2379"], "--etcd 0.0.0.0:2379 is open to other hosts: give --tls"),
         (["--etcd", "127.0.0.1:2379", "--etcd-tls", "nothing.pem"], "nothing.pem cannot be read for TLS: No such file"),
         (["--etcd", "127.0.0.1:2379", "--etcd-tls", __file__], f"{__file__} does not say whom to trust"),
@@ -224,7 +224,7 @@ def test_settings_of_no_use_are_refused_with_what_to_do(flags: list[str], why: s
 
 @pytest.mark.parametrize("url", ["etcd-a:2379", "ftp://etcd-a", "http://etcd-a/v3"])
 def test_a_url_is_one_that_clients_can_use(url: str) -> None:
-    with pytest.raises(SettingError, match="is no URL such as"):
+    with pytest.raises(SettingError, match="is not a URL such as"):
         options("--etcd-url", url)
 
 

@@ -92,7 +92,7 @@ def test_a_disk_without_room_for_the_lines_is_told(clusters: list[str]) -> None:
         done = forked.run([*COPYCAT, "export", clusters[0]], stdout=full, stderr=subprocess.PIPE, check=False)
     assert done.returncode == 1
     assert done.stderr == (
-        b"copycat export: stdout cannot be written: No space left on device; the export is not whole\n"
+        b"copycat export: stdout cannot be written: No space left on device; the export is incomplete\n"
     )
 
 

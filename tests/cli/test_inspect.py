@@ -300,10 +300,10 @@ async def test_what_is_not_there_is_refused_saying_what_is(
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        (["--resource", "users"], "--resource goes with --at"),
+        (["--resource", "users"], "--resource requires --at"),
         (["--at", "soon"], "write an index"),
         (["--records", "x"], "write FROM or FROM:TO"),
-        (["--records", "5:2"], "2 lies before 5"),
+        (["--records", "5:2"], "2 is less than 5"),
         (["--at", "end", "--machine", "a:B", "--resources", "c:D"], "either --resources or --machine"),
     ],
 )
@@ -325,7 +325,7 @@ async def test_a_file_that_says_nothing_alone_is_not_called_damaged(
     assert len(files) > 3
     for file in files:
         assert main(["inspect", str(file)]) == 1
-        assert f"{file} belongs to a data directory: look into that, {tmp_path}" in capsys.readouterr().err
+        assert f"{file} belongs to a data directory: inspect {tmp_path} instead" in capsys.readouterr().err
 
 
 def test_a_place_without_data_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -95,7 +95,7 @@ def test_a_command_that_is_given_nothing_shows_an_example_and_what_is_missing(
         (["dance"], "there is no command 'dance'; copycat --help lists them"),
         (["del", "users"], "there is no command 'del': did you mean remove?"),
         (["ls"], "there is no command 'ls': did you mean resources?"),
-        (["--tls", "a.pem", "status"], "--tls follows the command: copycat status --tls ..."),
+        (["--tls", "a.pem", "status"], "--tls must come after the command: copycat status --tls ..."),
         (["server"], "id is missing: give --id, or COPYCAT_ID"),
         (["server", "--id", "a"], "members is missing"),
         (["server", "--id", "a", "--members", "a=127.0.0.1:1"], "either --data DIR, or --memory"),
@@ -113,7 +113,10 @@ def test_a_command_that_is_given_nothing_shows_an_example_and_what_is_missing(
             f"--memory-limit: '{512 << 20}' is not a whole number of MiB from 0 to ",
         ),
         (["status"], "name the members: copycat status host:port,..., or COPYCAT_MEMBERS in the environment"),
-        (["status", "nonsense"], "member 'nonsense' is not of the form id=host:port or host:port, nor is there such a"),
+        (
+            ["status", "nonsense"],
+            "member 'nonsense' is not of the form id=host:port or host:port, and there is no such",
+        ),
         (["status", "127.0.0.1"], "member '127.0.0.1' is not of the form"),
         (["status", "https://h:1"], "'https://h:1' is no directory, which reads /srv/data or"),
         (["status", "copycat://h:1/shop"], "write 'copycat://h:1', and begin paths with 'shop/'"),
@@ -122,7 +125,7 @@ def test_a_command_that_is_given_nothing_shows_an_example_and_what_is_missing(
         (["inspect", "data/a", "--records", "--at", "end"], "give either --records or --at"),
         (["put", "users", "ann", "1", "2"], "copycat put: error: unrecognized arguments: 2"),
         (["lock", "invoices", "./nightly.sh"], "copycat lock: error: unrecognized arguments: ./nightly.sh"),
-        (["demo", "--seconds", "-1"], "--seconds: '-1' is no time"),
+        (["demo", "--seconds", "-1"], "--seconds: '-1' is not a duration"),
         (["demo", "--data", "."], "is not empty: name an empty directory"),
         (["simulate", "--seed", "first"], "--seed: 'first' is not an integer"),
         (["bench", "--rounds", "0"], "--rounds: '0' is not an integer above 0"),
@@ -179,7 +182,7 @@ def test_output_that_finds_no_room_is_told(
         assert run("inspect", str(tmp_path / "some.backup")) == 1
 
     assert capsys.readouterr().err.startswith(
-        "copycat inspect: its output cannot be written: No space left on device. What it was to do may be done"
+        "copycat inspect: its output cannot be written: No space left on device. The operation itself may have"
     )
 
 
@@ -190,7 +193,7 @@ def test_output_in_an_encoding_that_lacks_a_character_is_told(
     monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(io.BytesIO(), "ascii"))
 
     assert run("inspect", str(tmp_path / "Größe.backup")) == 1
-    assert r"ascii has no '\xf6\xdf': set PYTHONIOENCODING=utf-8" in capsys.readouterr().err
+    assert r"ascii cannot encode '\xf6\xdf': set PYTHONIOENCODING=utf-8" in capsys.readouterr().err
 
 
 @pytest.mark.process

@@ -82,5 +82,5 @@ async def test_a_member_that_runs_is_left_alone(tmp_path: Path, capsys: pytest.C
         assert main(["repair", str(tmp_path / "a"), "--to", str(tmp_path / "saved")]) == 1
     assert "is in use by pid" in capsys.readouterr().err
     assert main(["repair", str(tmp_path / "none"), "--to", str(tmp_path / "saved")]) == 1
-    assert "is no directory" in capsys.readouterr().err
+    assert "is not a directory" in capsys.readouterr().err
     assert not (tmp_path / "saved").exists()

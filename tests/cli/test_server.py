@@ -175,9 +175,10 @@ def test_a_server_bound_to_its_parent_ends_with_it(tmp_path: Path, member: str) 
 class Oven:
     """An oven.
 
-    warm_up_ms: time until it is hot, or until the `door_opens`; longer: more
-        bread. Not much more.
-    is_clean: whether it was cleaned, as `door_opens`.
+    Args:
+        warm_up_ms: Time until it is hot, or until the `door_opens`; longer: more
+            bread. Not much more.
+        is_clean: Whether it was cleaned, as `door_opens`.
     """
 
     def __init__(self, *, warm_up_ms: int = 500, is_clean: bool = False) -> None: ...
@@ -191,10 +192,11 @@ def test_the_flag_of_an_option_has_its_default_its_range_and_the_first_sentence_
     assert (warm_up.name, warm_up.default, warm_up.metavar, warm_up.parse("2s")) == ("warm-up", 500, "MS", 2000)
     with pytest.raises(ValueError, match="'99' is not a whole number of ms from 100 to 2000"):
         warm_up.parse("99")
-    assert warm_up.help == "time until it is hot, or until the --door-opens (500 ms); longer: more bread"
+    assert warm_up.help == "time until it is hot, or until the --door-opens (default: 500 ms); longer: more bread"
 
     usual = option(Oven, "warm_up_ms", usual="a minute")
-    assert (usual.default, usual.help[:60]) == (None, "time until it is hot, or until the --door-opens (a minute); ")
+    assert usual.default is None
+    assert usual.help.endswith("(default: a minute); longer: more bread")
 
     clean = option(Oven, "is_clean")
     assert (clean.is_switch, clean.default, clean.help) == (True, False, "whether it was cleaned, as --door-opens")
@@ -310,8 +312,8 @@ def test_metrics_over_tls_are_for_those_who_have_the_right(tmp_path: Path, membe
 
 def test_each_line_is_an_object_also_the_last_words_of_a_server_that_cannot_start(tmp_path: Path, member: str) -> None:
     wrong = (
-        (("--data", str(tmp_path / "a"), "--http-actions"), 2, "--http-actions goes with --http"),
-        (("--data", str(tmp_path / "a"), "--metrics", "127.0.0.1:0"), 2, "--metrics goes with --tls"),
+        (("--data", str(tmp_path / "a"), "--http-actions"), 2, "--http-actions requires --http"),
+        (("--data", str(tmp_path / "a"), "--metrics", "127.0.0.1:0"), 2, "--metrics requires --tls"),
         (("--data", "/dev/null/a"), 1, "/dev/null/a"),
     )
     for flags, status, reason in wrong:

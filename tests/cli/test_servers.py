@@ -50,7 +50,7 @@ async def test_a_directory_of_something_else_stays_as_it_is(tmp_path: Path, capf
     (tmp_path / "mine").touch()
     with pytest.raises(SystemExit, match=f"{WRONG_USAGE}"):
         await run("resources", "--members", tmp_path)
-    assert f"{tmp_path} holds no data of Copycat: name the directory that your programs" in capfd.readouterr().err
+    assert f"{tmp_path} is not a Copycat data directory: name the directory that your" in capfd.readouterr().err
     assert [each.name for each in tmp_path.iterdir()] == ["mine"]
 
 
@@ -76,4 +76,4 @@ async def test_a_directory_that_cannot_be_asked_says_why(tmp_path: Path, capfd: 
     assert f"no process has {tmp_path} open; to see what is in it: copycat inspect {tmp_path}" in capfd.readouterr().err
     with pytest.raises(SystemExit, match=f"{WRONG_USAGE}"):
         await run("status", tmp_path / "missing")
-    assert "nor is there such a directory" in capfd.readouterr().err
+    assert "and there is no such directory" in capfd.readouterr().err

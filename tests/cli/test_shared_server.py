@@ -84,7 +84,7 @@ def test_it_shows_the_directory_to_a_browser(tmp_path: Path) -> None:
     ("flags", "problem"),
     [
         (("--memory",), "--shared is for a directory: give --data DIR instead of --memory"),
-        (("--data", "x", "--id", "a"), "--id and --members go together"),
+        (("--data", "x", "--id", "a"), "--id and --members must be given together"),
     ],
 )
 def test_what_cannot_be_shared_is_wrong_usage(flags: tuple[str, ...], problem: str) -> None:

@@ -221,7 +221,7 @@ def test_a_seed_that_does_not_fail_has_nothing_to_make_small(capsys: pytest.Capt
     [
         (["--script", "absent.txt"], "absent.txt cannot be read: No such file or directory"),
         (["--script", "wrong.txt"], "wrong.txt: line 2: there is no setting explode"),
-        (["--script", "wrong.txt", "--seconds", "5"], "leave --seconds out"),
+        (["--script", "wrong.txt", "--seconds", "5"], "leave out --seconds"),
         (["--seed", "3", "--seeds", "2", "--shrink"], "name it with --seed, not --seeds"),
         (["--seconds", "1", "--write", "absent/script.txt"], "absent/script.txt cannot be written"),
         (["--shrink", "--tries", "0"], "'0' is not an integer above 0"),

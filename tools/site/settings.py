@@ -128,7 +128,7 @@ def default_of(setting: Setting) -> str:
 def meaning_of(setting: Setting) -> str:
     """The first part of the help, without what the column of defaults says."""
     default = re.escape(str(setting.default))
-    return re.sub(rf" \((?:the default|\d+[^)]*|{default})\)", "", setting.help).partition("; ")[0]
+    return re.sub(rf" \((?:the default|default: (?:\d+[^)]*|{default}))\)", "", setting.help).partition("; ")[0]
 
 
 def server_rows() -> Iterator[str]:

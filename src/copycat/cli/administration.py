@@ -37,16 +37,20 @@ from copycat.util.options import SIZES, amount_of
 
 T = TypeVar("T")
 
-SETTINGS = (*CLUSTER, timeout(30.0, "how long to try (30)"))
+SETTINGS = (*CLUSTER, timeout(30.0, "how long to keep trying (default: 30)"))
 RIGHTS = (
     Argument("user", metavar="USER", help="the name in the user's certificate"),
-    Argument("rights", metavar="RIGHTS", help="read, write, create, lock, backup, metrics, administer; with commas"),
-    Argument("path", metavar="PATH", nargs="?", default="", help="this path and all below it (everywhere)"),
+    Argument(
+        "rights", metavar="RIGHTS", help="comma-separated: read, write, create, lock, backup, metrics, administer"
+    ),
+    Argument(
+        "path", metavar="PATH", nargs="?", default="", help="this path and all paths below it (default: all paths)"
+    ),
     JSON,
 )
 
 STATUSES = """\
-exit status: 0 done; 1 not done: the message says why; 2 wrong usage; 3 no answer from the cluster.
+exit status: 0 success; 1 failed (see the message); 2 usage error; 3 no response from the cluster.
 """
 
 
@@ -92,7 +96,7 @@ def read_rights(text: str) -> Right:
     rights = Right(0)
     for name in text.split(","):
         if name not in known:
-            raise SettingError(f"{name!r} is no right: there are {', '.join(known)}")
+            raise SettingError(f"{name!r} is not a right: choose from {', '.join(known)}")
         rights |= known[name]
     return rights
 
@@ -104,15 +108,15 @@ ACCESS_EPILOG = f"""\
 example: copycat access watch --members 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003
          copycat access log --user orders --since 2h
 
-watch      refuse nothing; `copycat access log` shows what would be refused
-on         refuse what was not granted
+watch      refuse nothing, but record in `copycat access log` which requests would be refused
+on         refuse requests that need a right that was not granted
 off        allow everything to every user
-show       list what is granted
-log        list who changed permissions, members and backups, and what was refused, in order of time (UTC)
-open-etcd  let in all clients of etcd again, after the last right at the path etcd was revoked
+show       list the granted rights
+log        list changes to permissions, members and backups, and refused requests, in chronological order (UTC)
+open-etcd  admit all etcd clients again, after the last right at the path etcd was revoked
 
-JSON: mode; of show also grants, revoked (by number, the latest user), revoked_certificates (every user and serial, if
-there are any) and etcd_stays_closed; of log acts and refusals; of open-etcd nothing.
+JSON: mode. For show, also grants, revoked (the latest user for each serial number), revoked_certificates (every user
+and serial, if there are any) and etcd_stays_closed. For log, acts and refusals. For open-etcd, no fields.
 
 {STATUSES}"""
 
@@ -128,7 +132,7 @@ def _moment(text: str) -> datetime:
             return datetime.now(UTC) - timedelta(seconds=duration(text))
         moment = datetime.fromisoformat(text)
     except (ValueError, OverflowError):
-        raise ArgumentTypeError(f"{text!r} is no time: write how long ago, 15m, 6h, 1d, or 2026-12-20T06:00") from None
+        raise ArgumentTypeError(f"{text!r} is not a time: write an age (15m, 6h, 1d) or 2026-12-20T06:00") from None
     return moment if moment.tzinfo else moment.replace(tzinfo=UTC)
 
 
@@ -137,17 +141,21 @@ def _moment(text: str) -> datetime:
     settings=SETTINGS,
     epilog=ACCESS_EPILOG,
     arguments=(
-        Argument("action", choices=[*map(str, Mode), "show", "log", "open-etcd"], help="what to do"),
-        Argument("--user", metavar="NAME", help='with log: only what this user, or member/ID, did; "": no certificate'),
-        Argument("--since", metavar="TIME", type=_moment, help="with log: the start, as 2h or 2026-12-20T06:00"),
-        Argument("--until", metavar="TIME", type=_moment, help="with log: the end"),
+        Argument("action", choices=[*map(str, Mode), "show", "log", "open-etcd"], help="the action to perform"),
+        Argument(
+            "--user",
+            metavar="NAME",
+            help='with log: only entries of this user or member/ID; "" selects callers without a certificate',
+        ),
+        Argument("--since", metavar="TIME", type=_moment, help="with log: the start time, as 2h or 2026-12-20T06:00"),
+        Argument("--until", metavar="TIME", type=_moment, help="with log: the end time"),
         JSON,
     ),
 )
 def access(options: Namespace) -> int:
     """Set the permission mode, print the grants or the access log, or reopen the etcd gateway to all clients."""
     if options.action != "log" and (options.user, options.since, options.until) != (None, None, None):
-        raise SettingError("--user, --since and --until go with `copycat access log`")
+        raise SettingError("--user, --since and --until are only for `copycat access log`")
     if options.since and options.until and options.since > options.until:
         raise SettingError("--since is later than --until")
     if options.action == "show":
@@ -227,8 +235,8 @@ def _log_facts(log: AccessLog) -> dict[str, Any]:
 GRANT_EPILOG = f"""\
 example: copycat grant orders read,write,create,lock orders
 
-The user orders may do all this at the path orders, and at all paths that begin with orders/.
-What was granted counts when permissions are on: `copycat access on`.
+This gives the user orders these rights at the path orders, and at all paths that begin with orders/. Grants are
+enforced only while permissions are on: `copycat access on`.
 
 JSON: user, rights and path.
 
@@ -236,7 +244,7 @@ JSON: user, rights and path.
 
 
 @Subcommand(
-    summary="give a user rights",
+    summary="grant rights to a user",
     settings=SETTINGS,
     epilog=GRANT_EPILOG,
     arguments=RIGHTS,
@@ -256,8 +264,8 @@ def grant(options: Namespace) -> int:
 REVOKE_EPILOG = f"""\
 example: copycat revoke orders write orders
 
-Takes what was granted at this very path; what holds from above stays. `copycat access show` lists all grants.
-The user's sessions end, and its programs begin new ones.
+Revokes rights that were granted at exactly this path; rights inherited from a parent path remain. `copycat access show`
+lists all grants. The user's sessions end, and the user's programs open new sessions.
 
 JSON: user, rights and path.
 
@@ -265,7 +273,7 @@ JSON: user, rights and path.
 
 
 @Subcommand(
-    summary="take rights from a user",
+    summary="revoke rights from a user",
     settings=SETTINGS,
     epilog=REVOKE_EPILOG,
     arguments=RIGHTS,
@@ -285,9 +293,9 @@ def revoke(options: Namespace) -> int:
 USER_EPILOG = f"""\
 example: copycat user revoke orders 4F2A
 
-The certificate with this number, in hexadecimal, is refused from now on. Other certificates of the same user stay
-valid. `copycat access log` shows the number of each certificate that has administered. The name of member a is
-member/a.
+The certificate with this hexadecimal serial number is refused from now on. Other certificates of the same user stay
+valid. `copycat access log` shows the serial number of each certificate that was used for an admin command. For a
+member, NAME is member/ followed by its id, such as member/a.
 
 JSON: user and serial.
 
@@ -299,9 +307,9 @@ JSON: user and serial.
     settings=SETTINGS,
     epilog=USER_EPILOG,
     arguments=(
-        Argument("action", choices=["revoke"], help="what to do"),
+        Argument("action", choices=["revoke"], help="the action to perform"),
         Argument("name", metavar="NAME", help="the name in the certificate"),
-        Argument("serial", metavar="SERIAL", help="the number of the certificate"),
+        Argument("serial", metavar="SERIAL", help="the serial number of the certificate"),
         JSON,
     ),
 )
@@ -320,11 +328,11 @@ example: copycat quota
          copycat quota set --path orders --entries 100000 --bytes 64000000
          copycat quota set --user orders --sessions 50 --commands 1000
 
-Beyond a quota, commands are refused, except those that remove data. `set` replaces an earlier quota of the same user or
-path, and `remove` ends it. Callers without a certificate share the quota of `--user ""`. A user who may not administer
-sees the quotas that can refuse its calls.
+Once a quota is exceeded, commands are refused, except for commands that remove data. `set` replaces any earlier quota
+of the same user or path, and `remove` deletes it. Callers without a certificate share the quota of `--user ""`. A user
+without the administer right sees only the quotas that apply to that user's calls.
 
-JSON: user, path and the numbers; without set and remove a list with user, path, limits, used and refusals.
+JSON: for set and remove, user, path and the limits; for show, a list with user, path, limits, used and refusals.
 
 {STATUSES}"""
 
@@ -334,24 +342,26 @@ def _size(text: str) -> int:
     try:
         return int(text) if (size := amount_of(text, SIZES)) is None else size
     except ValueError:
-        raise ArgumentTypeError(f"{text!r} is no number of bytes, and no size such as 64MiB") from None
+        raise ArgumentTypeError(f"{text!r} is not a number of bytes or a size such as 64MiB") from None
 
 
 HEADINGS = ("entries", "bytes", "sessions", "commands/s")
 
 
 @Subcommand(
-    summary="limit how much a team may take, and show who uses how much",
+    summary="set quotas for users and paths, or show their usage",
     settings=SETTINGS,
     epilog=QUOTA_EPILOG,
     arguments=(
-        Argument("action", choices=["show", "set", "remove"], nargs="?", default="show", help="what to do (show)"),
-        Argument("--user", metavar="NAME", help="the name in the certificate"),
-        Argument("--path", metavar="PATH", help="this path and below"),
-        Argument("--entries", type=int, metavar="N", help="of all resources at the path"),
-        Argument("--bytes", type=_size, metavar="N", help="at the path, such as 64MiB"),
-        Argument("--sessions", type=int, metavar="N", help="of the user"),
-        Argument("--commands", type=int, metavar="N", help="a second, of the user or at the path"),
+        Argument(
+            "action", choices=["show", "set", "remove"], nargs="?", default="show", help="the action (default: show)"
+        ),
+        Argument("--user", metavar="NAME", help="the user to limit, as named in the certificate"),
+        Argument("--path", metavar="PATH", help="the path to limit, including all paths below it"),
+        Argument("--entries", type=int, metavar="N", help="the maximum number of entries in all resources at the path"),
+        Argument("--bytes", type=_size, metavar="N", help="the maximum size of the data at the path, such as 64MiB"),
+        Argument("--sessions", type=int, metavar="N", help="the maximum number of sessions of the user"),
+        Argument("--commands", type=int, metavar="N", help="the maximum commands per second, for the user or the path"),
         JSON,
     ),
 )

@@ -43,7 +43,7 @@ _log = logging.getLogger(__name__)
 
 SETTINGS = (
     *CLUSTER,
-    timeout(BACKUP_SECONDS, "how long to look for a leader, and to wait for each of its answers (30)"),
+    timeout(BACKUP_SECONDS, "how long to wait for a leader, and for each of its responses (default: 30)"),
     FORCE,
     Setting(
         name="every",
@@ -55,7 +55,7 @@ SETTINGS = (
         name="keep",
         metavar="N",
         parse=positive_integer,
-        help="with --every: how many backups to keep (14); older ones are removed after each new one",
+        help="with --every: how many backups to keep (default: 14); older backups are removed after each new backup",
     ),
 )
 
@@ -68,18 +68,18 @@ example: copycat backup 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003 monday.back
          copycat backup 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003 - | gzip > monday.backup.gz
          copycat backup 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003 backups/ --every 6h --keep 14
 
-The backup has everything that was acknowledged before the command began. The cluster keeps working meanwhile. The file
-appears under its name once it is complete and verified. `copycat restore` makes a new cluster from it, and `copycat
-inspect` shows its contents.
+The backup contains every write that was acknowledged before the command started. The cluster keeps working meanwhile.
+The file appears under its name once it is complete and verified. `copycat restore` creates a new cluster from it, and
+`copycat inspect` shows its contents.
 
-With --every it runs until SIGTERM or SIGINT, on any host that reaches the cluster, and starts with a backup unless
-there is a recent one. If a backup fails, it tries again, logs this to stderr, and the cluster reports the problem
-no_backup.
+With --every, the command runs until SIGTERM or SIGINT, on any host that can reach the cluster. It takes a backup
+immediately unless there is a recent one. If a backup fails, the command logs this to stderr and retries, and the
+cluster reports the problem no_backup.
 
 JSON: path, index, size and cluster_id.
 
-exit status: 0 the backup was written and verified; 1 it was not: the message says why; 2 wrong usage; 3 no answer
-from the cluster.
+exit status: 0 the backup was written and verified; 1 failed (see the message); 2 usage error; 3 no response from the
+cluster.
 """
 
 
@@ -104,7 +104,7 @@ def backup(options: Namespace) -> int:
     if options.every is not None:
         return _run_schedule(options)
     if options.keep is not None:
-        raise SettingError("--keep goes with --every: how often?")
+        raise SettingError("--keep requires --every")
     with writable(options.file) as path:
         taken = asyncio.run(_take(options, path))
     _tell(replace(taken, path=options.file), options, beside(options.file))
@@ -144,7 +144,7 @@ def _run_schedule(options: Namespace) -> int:
     if is_stdout(options.file):
         raise SettingError("--every writes many backups: name a directory")
     if options.every < EVERY_MIN_S:
-        raise SettingError(f"--every is a minute at least, not {options.every:g} s")
+        raise SettingError(f"--every must be at least a minute, not {options.every:g} s")
     directory = Path(options.file)
     try:
         directory.mkdir(parents=True, exist_ok=True)
@@ -265,7 +265,7 @@ class BackupSchedule:
         try:
             await self._tell(note)
         except CopycatError as error:
-            _log.warning("the cluster does not know of the newest backup, and may miss it: %s", error)
+            _log.warning("cannot record the newest backup in the cluster, which may report it as missing: %s", error)
 
     def _remove_old(self, new: str) -> None:
         """Remove the oldest backups beyond the retention limit, and partial files left by killed attempts.

@@ -26,21 +26,38 @@ SETTINGS = (
         metavar="N",
         parse=positive_integer,
         default=3,
-        help="how many rounds the medians are taken from (3)",
+        help="the number of rounds over which medians are taken (default: 3)",
     ),
-    Setting(name="seconds", metavar="S", parse=positive_duration, default=3.0, help="length of each measurement (3)"),
-    Setting(name="clients", metavar="N", parse=positive_integer, help="client processes when pipelined (1 and 4)"),
+    Setting(
+        name="seconds",
+        metavar="S",
+        parse=positive_duration,
+        default=3.0,
+        help="the duration of each measurement (default: 3)",
+    ),
+    Setting(
+        name="clients",
+        metavar="N",
+        parse=positive_integer,
+        help="the number of client processes for pipelined puts (default: 1 and 4)",
+    ),
     Setting(
         name="in-flight",
         metavar="N",
         parse=positive_integer,
-        help="how many operations each client has in flight (256 and 1024)",
+        help="how many operations each client has in flight (default: 256 and 1024)",
     ),
-    Setting(name="value-bytes", metavar="N", parse=positive_integer, default=100, help="size of a value (100)"),
+    Setting(
+        name="value-bytes",
+        metavar="N",
+        parse=positive_integer,
+        default=100,
+        help="the size of each value (default: 100)",
+    ),
     Setting(
         name="members",
         metavar="LIST",
-        help="measure this running cluster instead; writes to map copycat-bench, and deletes it in the end",
+        help="measure this running cluster instead; writes to the map copycat-bench, and deletes it afterwards",
     ),
     TLS,
 )
@@ -51,7 +68,7 @@ example: copycat bench --rounds 1 --seconds 2
 Without --members it starts three servers on this host, with data in a temporary directory. Each client is a separate
 process. CPU is the user and system time of whole processes, per operation.
 
-exit status: 0 measured; 1 could not; 2 wrong usage; 3 no answer from the cluster; 130 interrupted.
+exit status: 0 success; 1 failed; 2 usage error; 3 no response from the cluster; 130 interrupted.
 """
 
 KEYS = 10_000
@@ -158,7 +175,7 @@ async def _on_this_host(options: Namespace, progress: Callable[[str], None]) -> 
 
 
 @Subcommand(
-    summary="measure puts and gets, and what they cost",
+    summary="measure the throughput, latency and CPU cost of puts and gets",
     settings=SETTINGS,
     epilog=EPILOG,
     prefix="COPYCAT_BENCH_",

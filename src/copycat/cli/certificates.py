@@ -21,14 +21,14 @@ SETTINGS = (
         metavar="IDS",
         is_list=True,
         default=(),
-        help="members to make a file for: a,b,c; a=host:port also names the host, for browsers and clients of etcd",
+        help="members that need a certificate: a,b,c; a=host:port also adds the host, for browsers and etcd clients",
     ),
-    Setting(name="users", metavar="NAMES", is_list=True, default=(), help="users to make a file for: orders,web"),
+    Setting(name="users", metavar="NAMES", is_list=True, default=(), help="users that need a certificate: orders,web"),
     Setting(
         name="directory",
         metavar="DIR",
         default=DIRECTORY,
-        help=f"the directory of the CA, created if missing ({DIRECTORY})",
+        help=f"the directory of the CA, created if missing (default: {DIRECTORY})",
     ),
     switch("renew", "replace the existing files of these members and users"),
 )
@@ -36,23 +36,23 @@ SETTINGS = (
 EPILOG = """\
 example: copycat certificates --members a,b,c --users orders
 
-The first call also makes a CA, and a file for the user admin. A process with one of these files can use the cluster,
-so copy each only to where it is needed. Keep ca.key here, or better offline: anyone who has it can make a certificate
-for any member or user.
+The first run also creates a CA, and a file for the user admin. Any process with one of these files can use the cluster,
+so copy each file only to where it is needed. Keep ca.key here, or better offline: anyone who has it can issue a
+certificate for any member or user.
 
-A certificate is valid for two years. Servers and clients log a warning from 30 days before its end. They use a replaced
-file within a minute, without a restart.
+A certificate is valid for two years. Servers and clients log a warning during the last 30 days before it expires. They
+pick up a replaced file within a minute, without a restart.
 
-JSON: files, with what each is for.
+JSON: files, which maps each file to its member or user.
 
-exit status: 0 made; 1 not made: the message says why; 2 wrong usage.
+exit status: 0 success; 1 failed (see the message); 2 usage error.
 """
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:\[\]#-]{0,63}")  # the same rule as for member ids
 
 
 @Subcommand(
-    summary="make certificates for members and users, for TLS",
+    summary="create TLS certificates for members and users",
     settings=SETTINGS,
     epilog=EPILOG,
     prefix="COPYCAT_CERTIFICATES_",
@@ -85,9 +85,9 @@ def wanted_of(options: Namespace) -> dict[str, Role]:
         raise SettingError("name who is to get a certificate: --members a,b,c --users orders")
     for name in wanted:
         if not _NAME.fullmatch(name):
-            raise SettingError(f"{name!r} is no name: give 1 to 64 letters, digits or '._:-', a letter or digit first")
+            raise SettingError(f"{name!r} is invalid: use 1 to 64 letters, digits or '._:-', a letter or digit first")
     if both := sorted(set(members).intersection(options.users)):
-        raise SettingError(f"{both[0]} is a member and a user, and both would have the same file: name one otherwise")
+        raise SettingError(f"{both[0]} is a member and a user, and both would have the same file: rename one of them")
     return wanted
 
 
@@ -133,7 +133,7 @@ def make(
         if file.exists() and not renew:
             raise ConfigurationError(f"{file} is there already: leave it out, or give --renew to replace it")
         if renew and not file.exists():
-            raise ConfigurationError(f"{file} is not there to be renewed: leave out --renew to make it")
+            raise ConfigurationError(f"{file} does not exist: leave out --renew to create it")
     earlier = {name: file if renew else _replaced_file(role, name, directory) for file, (role, name) in files.items()}
     places = {name: hosts.get(name) or (host_in(file) if file else "") for name, file in earlier.items()}
     authority = Authority.new(now) if is_new else Authority.read(directory)

@@ -26,31 +26,49 @@ from copycat_trials.chaos.run import run as run_chaos
 MEMBERS_MAX = 9
 
 SETTINGS = (
-    Setting(name="seconds", metavar="S", parse=positive_duration, default=60.0, help="how long faults last (60)"),
+    Setting(
+        name="seconds", metavar="S", parse=positive_duration, default=60.0, help="how long faults last (default: 60)"
+    ),
     Setting(
         name="faults",
         metavar="LIST",
         parse=one_of(*KINDS),
         is_list=True,
         default=tuple(KINDS),
-        help=f"which: {','.join(KINDS)} (all of them)",
+        help=f"the faults to inject: {','.join(KINDS)} (default: all)",
     ),
-    Setting(name="members", metavar="N", parse=positive_integer, default=3, help="how many servers (3)"),
-    Setting(name="clients", metavar="N", parse=positive_integer, default=5, help="how many client processes (5)"),
-    Setting(name="seed", metavar="N", parse=integer, default=0, help="which faults, and what the clients do (0)"),
-    Setting(name="out", metavar="DIR", help="an empty directory for logs, data and results (a new one)"),
+    Setting(name="members", metavar="N", parse=positive_integer, default=3, help="the number of servers (default: 3)"),
+    Setting(
+        name="clients",
+        metavar="N",
+        parse=positive_integer,
+        default=5,
+        help="the number of client processes (default: 5)",
+    ),
+    Setting(
+        name="seed",
+        metavar="N",
+        parse=integer,
+        default=0,
+        help="the seed for the faults and the client workload (default: 0)",
+    ),
+    Setting(
+        name="out",
+        metavar="DIR",
+        help="an empty directory for logs, data and results (default: a new temporary directory)",
+    ),
 )
 
 EPILOG = """\
 example: copycat chaos --seconds 30 --faults kill,partition
 
 Servers and clients are real processes, with a proxy on each link between them. After the faults, the cluster must
-recover. Then all servers are killed once more, and their data is compared with what was acknowledged. The directory has
-the history, the verdict, all logs, and a picture to open in a browser (timeline.html). The same seed causes the same
-faults, but processes react differently from run to run.
+recover. Then all servers are killed once more, and their data is compared with the acknowledged writes. The output
+directory contains the history, the verdict, all logs, and a timeline to open in a browser (timeline.html). The same
+seed causes the same faults, but processes react differently from run to run.
 
-exit status: 0 no promise was broken; 1 a promise was broken, or too little happened to prove anything; 2 wrong
-usage; 130 interrupted.
+exit status: 0 all guarantees held; 1 a guarantee was violated, or fault coverage was too low to prove anything; 2 usage
+error; 130 interrupted.
 """
 
 
@@ -80,7 +98,7 @@ def describe(verdict: Verdict, directory: Path) -> str:
 
 
 @Subcommand(
-    summary="real servers and clients under faults from outside, judged",
+    summary="inject faults into real servers and clients, and check the guarantees",
     settings=SETTINGS,
     epilog=EPILOG,
     prefix="COPYCAT_CHAOS_",

@@ -101,7 +101,7 @@ class Setting(Struct, frozen=True, kw_only=True):
             if self.is_switch:
                 return _boolean(clean(given))
             if isinstance(given, dict):
-                raise ValueError("it is a table, and should be a text")
+                raise ValueError("expected a string, not a table")
             text = ",".join(map(clean, given)) if isinstance(given, list) else clean(given)
             return [self.parse(part) for part in text.split(",") if part] if self.is_list else self.parse(text)
         except ValueError as error:
@@ -127,7 +127,7 @@ def add_flags(parser: ArgumentParser, settings: Sequence[Setting]) -> None:
         else:
             parser.add_argument(flag, metavar=setting.metavar or setting.name.upper(), help=setting.help)
     parser.add_argument(
-        "--config", metavar="FILE", help="a TOML file with settings, in a table named after the command; - is stdin"
+        "--config", metavar="FILE", help="a TOML file with settings in a table named after the command; - reads stdin"
     )
 
 
@@ -250,7 +250,7 @@ def _decode(file: Path, data: bytes) -> str:
     except UnicodeDecodeError as error:
         if not encoding.startswith("utf-8"):
             raise SettingError(
-                f"{file} begins as {encoding.upper()} and continues otherwise: save it as UTF-8"
+                f"{file} has a {encoding.upper()} byte order mark, but other content: save it as UTF-8"
             ) from error
         line = data.count(b"\n", 0, error.start) + 1
         byte = data[error.start : error.start + 1]
@@ -276,7 +276,7 @@ def duration(text: str) -> float:
     """Parse a duration such as 30, 500ms, 90s, 15m, 6h or 1d, and return seconds. A bare number means seconds."""
     microseconds = amount_of(f"{text}s" if text[-1:].isdigit() else text, TIMES)
     if microseconds is None:
-        raise ValueError(f"{text!r} is no time: write seconds, or 90s, 15m, 6h, 1d")
+        raise ValueError(f"{text!r} is not a duration: write seconds, or 90s, 15m, 6h, 1d")
     return microseconds / TIMES["s"]
 
 
@@ -350,13 +350,13 @@ TLS = Setting(
     help="use TLS, with a file from `copycat certificates`, or a directory with tls.crt, tls.key and ca.crt",
 )
 SOME_MEMBERS = Setting(name="members", metavar="LIST", help="some or all members: host:port,... or id=host:port,...")
-SERVERS = replace(SOME_MEMBERS, help=f"{SOME_MEMBERS.help}; or a directory that programs share")
+SERVERS = replace(SOME_MEMBERS, help=f"{SOME_MEMBERS.help}; or a shared data directory")
 RESOURCES = Setting(
     name="resources",
     metavar="MODULE:CLASS",
     is_list=True,
     default=(),
-    help="a resource or state machine of your own in that directory; may be repeated",
+    help="a custom resource or state machine class that the shared directory uses; may be repeated",
 )
 """The --resources setting, needed by commands that may have to serve a shared directory themselves."""
 CLUSTER = (SERVERS, RESOURCES, TLS)
@@ -371,7 +371,7 @@ def resources_of(names: Sequence[str]) -> list[Any]:
     return [resource for name in names for resource in load_resources(name)]
 
 
-FORCE = switch("force", "replace an existing file", is_daring=True)
+FORCE = switch("force", "overwrite an existing file", is_daring=True)
 
 
 def timeout(default: float, help: str) -> Setting:
@@ -529,7 +529,7 @@ class Argument:
 
 
 JSON = Argument("--json", action="store_true", help="print one JSON object")
-JSON_LINES = Argument("--json", action="store_true", help="print JSON objects, one on each line")
+JSON_LINES = Argument("--json", action="store_true", help="print one JSON object per line")
 ADDRESSES = Argument("addresses", metavar="MEMBERS", nargs="?", help="the same as --members")
 
 

@@ -10,7 +10,7 @@ example: copycat completion bash >> ~/.bashrc
          copycat completion zsh >> ~/.zshrc
          copycat completion fish > ~/.config/fish/completions/copycat.fish
 
-exit status: 0 printed; 2 wrong usage.
+exit status: 0 success; 2 usage error.
 """
 
 ZSH = "autoload -U +X compinit && compinit; autoload -U +X bashcompinit && bashcompinit"
@@ -53,9 +53,9 @@ def fish(words: Mapping[str, Sequence[str]]) -> str:
 
 
 @Subcommand(
-    summary="print a script that makes your shell complete these commands",
+    summary="print a shell completion script",
     epilog=EPILOG,
-    arguments=(Argument("shell", choices=("bash", "zsh", "fish"), help="which shell"),),
+    arguments=(Argument("shell", choices=("bash", "zsh", "fish"), help="the shell to generate the script for"),),
 )
 def completion(options: Namespace) -> int:
     """Print the completion script for the chosen shell."""

@@ -27,12 +27,13 @@ PORT_MAX: Final = 65_535
 EPILOG = """\
 example: copycat console --members 10.0.0.1:5001,10.0.0.2:5001,10.0.0.3:5001 --tls ann.pem
 
-Open the printed address in a browser on this computer; other computers are refused. The page shows what the user of the
-certificate may see, also while the cluster has no leader. The command runs until interrupted, and needs uvicorn.
+Open the printed address in a browser on this computer; connections from other computers are refused. The page shows the
+data that the certificate's user may see, even while the cluster has no leader. The command runs until interrupted, and
+needs uvicorn.
 
 JSON: url.
 
-exit status: 0 interrupted; 1 it cannot listen; 2 wrong usage; 3 the cluster refuses this user.
+exit status: 0 interrupted; 1 cannot listen on the port; 2 usage error; 3 the cluster refuses this user.
 """
 
 
@@ -72,20 +73,20 @@ class ConsoleService(Service):
 def _port(text: str) -> int:
     """Parse a port number for argparse, raising ArgumentTypeError if it is invalid."""
     if not (text.isascii() and text.isdigit() and int(text) <= PORT_MAX):
-        raise ArgumentTypeError(f"{text!r} is no port from 0 to {PORT_MAX}")
+        raise ArgumentTypeError(f"{text!r} is not a port from 0 to {PORT_MAX}")
     return int(text)
 
 
 @Subcommand(
-    summary="show the cluster in a browser of this computer",
+    summary="show the cluster in a browser on this computer",
     settings=CLUSTER,
     epilog=EPILOG,
     arguments=(
-        Argument("--port", type=_port, default=PORT, help=f"the port on this computer ({PORT}); 0: any free one"),
+        Argument("--port", type=_port, default=PORT, help=f"the local port (default: {PORT}); 0 picks a free port"),
         Argument(
             "--actions",
             action="store_true",
-            help="let the page transfer leadership and end sessions, if the user has the right to",
+            help="let the page transfer leadership and end sessions, if the user has the required right",
         ),
         Argument("--json", action="store_true", help="print the address as a JSON object"),
     ),

@@ -30,7 +30,7 @@ SETTINGS = (
         metavar="SECONDS",
         parse=positive_duration,
         default=5.0,
-        help="how long to write before the first server is killed (5)",
+        help="how long to write before the first server is killed (default: 5)",
     ),
     Setting(name="data", metavar="DIR", parse=directory_of, help="an empty directory for the data, which is kept"),
 )
@@ -38,12 +38,12 @@ SETTINGS = (
 EPILOG = """\
 example: copycat demo
 
-Starts three servers on this host, writes through eight clients, kills the leader and then all three with kill -9, and
-reads everything back. Takes about 20 seconds. The data is removed, unless something was lost: then the command says
-where it is.
+Starts three servers on this host, writes through eight clients, kills the leader and then all three servers with kill
+-9, and reads everything back. Takes about 20 seconds. The data is removed afterwards, unless a write was lost; the
+command then prints where the data is.
 
-exit status: 0 nothing was lost or duplicated; 1 something was, or the demo could not run; 2 wrong usage;
-130 interrupted.
+exit status: 0 nothing was lost or duplicated; 1 a write was lost or duplicated, or the demo could not run; 2 usage
+error; 130 interrupted.
 """
 
 STEPS = 5
@@ -441,12 +441,12 @@ def make_directory(options: Namespace, setting: str) -> Path:
 
 
 @Subcommand(
-    summary="three servers, kill -9, and a count of what was lost",
+    summary="run three servers, kill them, and check that no write was lost",
     settings=SETTINGS,
     epilog=EPILOG,
     prefix="COPYCAT_DEMO_",
     arguments=(
-        Argument("--json", action="store_true", help="show nothing; print the result as one JSON object"),
+        Argument("--json", action="store_true", help="print only the result, as one JSON object"),
         # Corrupts one value, to test that the check notices.
         Argument("--sabotage", action="store_true", help=SUPPRESS),
     ),

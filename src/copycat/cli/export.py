@@ -26,7 +26,7 @@ from copycat.raft.client.client import BACKUP_SECONDS, RaftClient
 
 SETTINGS = (
     *CLUSTER,
-    Setting(name="backup", metavar="FILE", help="export this backup instead, - is stdin; needs no server"),
+    Setting(name="backup", metavar="FILE", help="export this backup instead of a running cluster; - is stdin"),
     Setting(
         name="names",
         metavar="PATH",
@@ -39,23 +39,23 @@ SETTINGS = (
         metavar="TYPE",
         is_list=True,
         default=(),
-        help="only resources of these types: map, set, value, or the name of one of your own; may be repeated",
+        help="only resources of these types: map, set, value, or the name of a custom type; may be repeated",
     ),
     Setting(name="output", metavar="FILE", help="write to this file instead of stdout; it appears once it is complete"),
     FORCE,
-    timeout(BACKUP_SECONDS, "how long to look for a leader, and to wait for each of its answers (30)"),
+    timeout(BACKUP_SECONDS, "how long to wait for a leader, and for each of its responses (default: 30)"),
 )
 
 EPILOG = """\
 example: copycat export 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003 > state.jsonl
 
-The export has everything that was acknowledged before the command began. The cluster keeps working meanwhile. Entries
-that end with a session are left out; the first line and stderr say how many. `copycat import` writes the export into
-another cluster, of any release.
+The export contains every write that was acknowledged before the command started. The cluster keeps working meanwhile.
+Entries that are tied to a session are omitted; the first line of the export and stderr report how many. `copycat
+import` loads the export into another cluster of any release.
 
-JSON: path, index, resources, entries and left_out. The summary goes to stderr, and with --output to stdout.
+JSON: path, index, resources, entries and left_out. The summary goes to stderr, or to stdout with --output.
 
-exit status: 0 exported; 1 failed: the message says why; 2 wrong usage; 3 no answer from the cluster.
+exit status: 0 success; 1 failed (see the message); 2 usage error; 3 no response from the cluster.
 """
 
 WORDS: Final = {
@@ -69,7 +69,7 @@ WORDS: Final = {
 
 
 @Subcommand(
-    summary="write the contents of resources as lines of JSON",
+    summary="write the contents of resources as JSON Lines",
     settings=SETTINGS,
     epilog=EPILOG,
     arguments=(
@@ -124,7 +124,7 @@ def _write_out(lines: bytes) -> None:
     except BrokenPipeError:
         raise
     except OSError as error:
-        raise StorageError(f"stdout cannot be written: {error.strerror}; the export is not whole") from error
+        raise StorageError(f"stdout cannot be written: {error.strerror}; the export is incomplete") from error
 
 
 def describe(told: Export, options: Namespace) -> str:

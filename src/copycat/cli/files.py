@@ -38,7 +38,7 @@ def readable(name: str) -> Iterator[str]:
         yield name
         return
     if name == STREAM and sys.stdin is None:
-        raise StorageError("stdin is closed: name a file, or lead one there with <")
+        raise StorageError("stdin is closed: name a file, or redirect one with <")
     with _aside(name) as path:
         try:
             with (
@@ -76,7 +76,7 @@ def writable(name: str) -> Iterator[str]:
         except BrokenPipeError:
             raise
         except OSError as error:
-            raise StorageError(f"{name} cannot be written: {error.strerror}; what is there is not whole") from error
+            raise StorageError(f"{name} cannot be written: {error.strerror}; the output is incomplete") from error
 
 
 def _opened(name: str) -> IO[bytes]:

@@ -93,7 +93,7 @@ def _require_data(directory: str) -> None:
     except OSError as error:
         raise explain(directory, error) from error
     if is_other:
-        raise SettingError(f"{directory} holds no data of Copycat: name the directory that your programs open")
+        raise SettingError(f"{directory} is not a Copycat data directory: name the directory that your programs open")
 
 
 def holder_of_shared(directory: str, beyond: Transport) -> tuple[tuple[Member, ...], dict[str, Any]]:

@@ -31,16 +31,16 @@ SETTINGS = (
     SERVERS,
     TLS,
     switch("merge", "overwrite existing entries, and keep the others"),
-    switch("replace", "empty these resources first", is_daring=True),
+    switch("replace", "clear the imported resources first", is_daring=True),
     Setting(
         name="resources",
         metavar="MODULE:CLASS",
         is_list=True,
         default=(),
-        help="a resource of your own that has import_state; may be repeated",
+        help="a custom resource class that implements import_state; may be repeated",
     ),
     switch("skip", "skip resources of types that cannot be imported"),
-    timeout(30.0, "how long to wait for each answer, once there is a connection (30)"),
+    timeout(30.0, "how long to wait for each response, once connected (default: 30)"),
 )
 
 EPILOG = """\
@@ -52,11 +52,11 @@ Resources that are not in the file are not changed.
 
 JSON: resources, entries and skipped.
 
-exit status: 0 imported; 1 failed: the message says whether a part was written; 2 wrong usage; 3 no answer from
-the cluster.
+exit status: 0 success; 1 failed (the message says whether any data was written); 2 usage error; 3 no response from the
+cluster.
 """
 
-AGAIN: Final = "Run the same command again to continue: what is written twice is the same"
+AGAIN: Final = "Run the same command again to continue: writing an entry twice is harmless"
 
 
 class ImportProgress:
@@ -76,7 +76,7 @@ class ImportProgress:
 
 
 @Subcommand(
-    summary="write an export into a cluster",
+    summary="load an export into a cluster",
     settings=SETTINGS,
     epilog=EPILOG,
     arguments=(
@@ -89,7 +89,7 @@ def import_(options: Namespace) -> int:
     """Verify the export file, import it into the cluster, and print a summary."""
     named(options)
     if options.merge and options.replace:
-        raise SettingError("give either --merge or --replace: the entries that are there stay, or they go")
+        raise SettingError("give either --merge or --replace, to keep or to remove the existing entries")
     progress = ImportProgress()
     try:
         with quiet(), readable(options.file) as source:

@@ -56,12 +56,12 @@ MACHINE_SETTINGS = (
         metavar="MODULE:CLASS",
         is_list=True,
         default=(),
-        help="a resource or state machine of your own that the servers allow; may be repeated",
+        help="a custom resource or state machine class that the servers use; may be repeated",
     ),
     Setting(
         name="machine",
         metavar="MODULE:CLASS",
-        help="the one state machine of servers that serve no resources (RaftServer)",
+        help="the state machine class, for servers that run a single state machine (RaftServer)",
     ),
 )
 """The settings that name the user's state machines, for commands that rebuild the state from files."""
@@ -72,16 +72,16 @@ example: copycat inspect data/a
          copycat inspect data/a --at 1250 --resource users
          copycat inspect monday.backup
 
-Shows members, levels, segments and snapshots, and what to do about damage. It only reads, and a server may be running
-on the directory. --records and --at show everything in the directory, also
+Shows members, feature levels, segments and snapshots, and advises what to do about any damage. The command is
+read-only, so a server may be running on the directory. --records and --at show everything in the directory, including
 entries that were never committed.
 
-With --resources, --records also shows the calls of your own classes. --at shows the state then, or a little later, at
-the end of a block. Values of types that are not built in are shown as bytes.
+With --resources, --records also shows the calls to your own classes. --at shows the state at the end of the block that
+contains the index, which may be slightly later. Values of types that are not built in are shown as bytes.
 
 JSON: metadata, configuration, first_index, last_index, faulty_from, segments, snapshots, leftovers, notes and damages.
 
-exit status: 0 no damage; 1 something is damaged, or was not found; 2 wrong usage.
+exit status: 0 no damage; 1 something is damaged, or was not found; 2 usage error.
 """
 
 OF_A_MEMBER = (LOCK_FILE, GITIGNORE_FILE, *FILE_NAMES)
@@ -99,17 +99,17 @@ OF_A_MEMBER = (LOCK_FILE, GITIGNORE_FILE, *FILE_NAMES)
             metavar="FROM[:TO]",
             nargs="?",
             const="",
-            help="list the records of the log instead; all of them",
+            help="list the records of the log instead (default: all records)",
         ),
-        Argument("--at", metavar="INDEX", help="show the state at that index instead; 'end': the latest"),
-        Argument("--resource", metavar="PATH", help="with --at: the state of the resource at that path"),
-        Argument("--json", action="store_true", help="print one JSON object; with --records one on each line"),
+        Argument("--at", metavar="INDEX", help="show the state at that index instead; 'end' means the last index"),
+        Argument("--resource", metavar="PATH", help="with --at: show the state of the resource at that path"),
+        Argument("--json", action="store_true", help="print one JSON object, or with --records one per line"),
     ),
 )
 def inspect(options: Namespace) -> int:
     """Print an overview of a data directory or a backup, its log records, or its state at an index."""
     if options.resource is not None and options.at is None:
-        raise SettingError("--resource goes with --at: of which index?")
+        raise SettingError("--resource requires --at INDEX")
     if options.records is not None and options.at is not None:
         raise SettingError("give either --records or --at: what the log holds, or the state at an index")
     with readable(options.path) as path:
@@ -158,10 +158,10 @@ def find(disk: ReadOnlyDisk, where: str) -> Inspection:
     try:
         if path.is_file():
             if (path.parent / LOCK_FILE).exists() and (path.name in OF_A_MEMBER or path.suffix == ".log"):
-                raise ConfigurationError(f"{where} belongs to a data directory: look into that, {path.parent}")
+                raise ConfigurationError(f"{where} belongs to a data directory: inspect {path.parent} instead")
             return inspect_file(disk, where)
         if not path.is_dir():
-            raise ConfigurationError(f"{where} is neither a data directory nor a file: name one that is there")
+            raise ConfigurationError(f"{where} is neither a data directory nor a file: name one that exists")
         found = inspect_directory(disk, where, in_use_by=holder_of(str(path / LOCK_FILE)))
     except OSError as error:
         raise explain(where, error) from error
@@ -315,11 +315,11 @@ def _range(wanted: str, found: Inspection) -> tuple[int, int | None]:
     """Parse FROM or FROM:TO into the first and last index. An empty string means the whole log."""
     first, _, last = wanted.partition(":")
     if not all(part == "" or part.isdecimal() for part in (first, last)):
-        raise SettingError(f"--records {wanted}: write FROM or FROM:TO, of indices")
+        raise SettingError(f"--records {wanted}: write FROM or FROM:TO, with log indices")
     begin = int(first) if first else found.first_index
     end = int(last) if last else None
     if end is not None and end < begin:
-        raise SettingError(f"--records {wanted}: {end} lies before {begin}")
+        raise SettingError(f"--records {wanted}: {end} is less than {begin}")
     return begin, end
 
 

@@ -54,27 +54,27 @@ SETTINGS = (
         name="timeout",
         metavar="SECONDS",
         parse=duration,
-        help="how long to wait for the lock (no limit); 0: do not wait",
+        help="how long to wait for the lock (default: no limit); 0 means do not wait",
     ),
     Setting(
         name="limit",
         metavar="N",
         parse=positive_integer,
-        help="hold one of N permits of a semaphore instead, so that N run at a time",
+        help="hold one of N permits of a semaphore instead, so that up to N programs run at a time",
     ),
     Setting(
         name="session-timeout",
         metavar="SECONDS",
         parse=positive_duration,
         default=30.0,
-        help="how long without contact to the cluster until another process may get the lock (30)",
+        help="how long contact with the cluster may be lost before another process can get the lock (default: 30)",
     ),
     Setting(
         name="kill-after",
         metavar="SECONDS",
         parse=positive_duration,
         default=10.0,
-        help="seconds from SIGTERM to SIGKILL when the program has to stop (10)",
+        help="seconds from SIGTERM to SIGKILL when the program has to stop (default: 10)",
     ),
 )
 
@@ -95,23 +95,24 @@ remainder is the time that the cluster may take to elect a new leader.
 EPILOG = """\
 example: copycat lock invoices --members 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003 -- ./nightly.sh --all
 
-Waits for the lock, and creates it if there is nothing at NAME. Then runs the program, with the token of the lock in
-COPYCAT_TOKEN. Signals are passed on to the program. Once the lock is lost, writes of the program with `copycat put` and
-`copycat remove` are refused. Without contact to the cluster, the program and every process that it started are stopped
-before another process can get the lock. NAME can also be an election, or a read-write lock, which is held to write.
+Waits for the lock, creating it if there is no resource at NAME. Then runs the program, with the lock's fencing token in
+COPYCAT_TOKEN. Signals are forwarded to the program. Once the lock is lost, the program's writes with `copycat put` and
+`copycat remove` are refused. If contact with the cluster is lost, the program and all its child processes are stopped
+before another process can get the lock. NAME can also be an election, or a read-write lock, which is acquired for
+writing.
 
-exit status: 0 the program succeeded; else that of the program, or 128 plus the number of the signal that ended it; 124
-the lock was not free in time; 125 it could not be acquired, or was lost: the message says why; 126 the program cannot
-be run; 127 it does not exist; 2 wrong usage.
+exit status: 0 the program succeeded; otherwise the program's status, or 128 plus the number of the signal that killed
+it; 124 timed out waiting for the lock; 125 the lock could not be acquired, or was lost (see the message); 126 the
+program cannot be run; 127 the program was not found; 2 usage error.
 """
 
 
 @Subcommand(
-    summary="run a program while a lock is held",
+    summary="run a program while holding a lock",
     settings=SETTINGS,
     epilog=EPILOG,
     runs_program=True,
-    arguments=(Argument("name", metavar="NAME -- PROGRAM ...", help="the path of the lock, and what to run"),),
+    arguments=(Argument("name", metavar="NAME -- PROGRAM ...", help="the path of the lock, and the program to run"),),
 )
 def lock(options: Namespace) -> int:
     """Acquire the lock, run the program, and return its exit status."""

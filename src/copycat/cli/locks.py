@@ -33,11 +33,12 @@ from copycat.util.options import Range
 EPILOG = f"""\
 example: copycat locks --members 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003
 
-Lists every lock, election, read-write lock and semaphore: who holds it, for how long and with which token, and who
-waits.
+Lists every lock, election, read-write lock and semaphore: who holds it, for how long and with which fencing token, and
+who is waiting.
 
-JSON: path, type, holding and waiting (how many), holders and line with the first 100 of each: session, name, token, and
-age_ms, which is null if it is unknown; that happens only to claims made before the levels of 0.10 were in force.
+JSON: path, type, holding and waiting (counts), and holders and line (the first 100 holders and waiters). Each of these
+has session, name, token and age_ms. age_ms is null only for requests made before the feature levels of 0.10 were
+active.
 
 {STATUSES}"""
 
@@ -64,11 +65,11 @@ class PathClaims(NamedTuple):
 
 
 @Subcommand(
-    summary="list locks and elections, who holds them, and who waits",
+    summary="list locks and elections with their holders and waiters",
     settings=(*SETTINGS, STALE),
     epilog=EPILOG,
     arguments=(
-        Argument("prefix", metavar="PREFIX", nargs="?", default="", help="only paths that begin with this"),
+        Argument("prefix", metavar="PREFIX", nargs="?", default="", help="only paths with this prefix"),
         JSON_LINES,
     ),
 )
@@ -166,12 +167,12 @@ async def _ask(shell: Shell, listed: Listed) -> Any:
 RELEASE_EPILOG = f"""\
 example: copycat release invoices 213 --members 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003
 
-For a client that holds a lock and hangs. End its process instead, if you can: threads, blocking code and programs that
-it has started cannot be cancelled from here, and may work next to the following holder.
+Use this if a client hangs while holding a lock. If you can, kill its process instead: this command cannot cancel
+threads, blocking code or child processes, which may keep running alongside the next holder.
 
-This ends the session of the holder, which loses everything that it holds. Its client cancels the body of `hold()`. The
-next in line follows when the session has timed out. With TOKEN, as `copycat locks` shows it, nothing happens if the
-lock has passed on since. It needs the rights read and administer.
+The command ends the holder's session, which loses everything that it holds. The client cancels the body of `hold()`.
+The next waiter gets the lock once the session has timed out. If you give TOKEN, as shown by `copycat locks`, nothing
+happens if the lock has changed hands since. The command needs the read and administer rights.
 
 JSON: path, token, session, name and within_ms.
 
@@ -179,12 +180,12 @@ JSON: path, token, session, name and within_ms.
 
 
 @Subcommand(
-    summary="take a lock from a client that hangs",
+    summary="take a lock away from a hung client",
     settings=SETTINGS,
     epilog=RELEASE_EPILOG,
     arguments=(
         Argument("path", metavar="NAME", help="the path of a lock, an election, a semaphore or a queue"),
-        Argument("token", metavar="TOKEN", nargs="?", type=int, help="the holder's token, if there are several"),
+        Argument("token", metavar="TOKEN", nargs="?", type=int, help="the fencing token of the holder to release"),
         JSON,
     ),
 )
@@ -227,11 +228,11 @@ def _why_no_holder(path: str, holding: int, token: int | None) -> str:
 QUEUE_EPILOG = f"""\
 example: copycat queue mail --members 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003
 
-Lists the items that workers have, the longest first; those that wait, the next first; and those that were set aside
-because they failed too often. It takes none.
+Lists the items that workers have taken (longest-held first), the waiting items (in delivery order), and the items that
+were set aside because they failed too often. The command does not take any items.
 
-JSON: state (taken, waiting or dead), id, item and attempts; age in seconds, and session and worker, or delay; of a dead
-one why.
+JSON: state (taken, waiting or dead), id, item and attempts. A taken item also has age in seconds, session and worker; a
+waiting item has age and delay; a dead item has why.
 
 {STATUSES}"""
 
@@ -240,7 +241,7 @@ LIMIT = Setting(
     metavar="N",
     parse=number_in(Range(1, 1000)),
     default=20,
-    help="the most items in each list (20)",
+    help="the maximum number of items in each list (default: 20)",
 )
 
 

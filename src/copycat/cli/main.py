@@ -81,9 +81,9 @@ ELSEWHERE = {
 EPILOG = """\
 example: copycat demo
 
-Settings come from flags, then from COPYCAT_* in the environment, then from the file named with --config.
-exit status: 0 done; 1 not found, or failed: the message says why; 2 wrong usage; 3 no answer from the cluster;
-130 interrupted.
+Settings come from flags, then from COPYCAT_* environment variables, then from the file named with --config.
+exit status: 0 success; 1 not found, or failed (see the message); 2 usage error; 3 no response from the cluster; 130
+interrupted.
 """
 
 NO_ROOM = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
@@ -162,7 +162,9 @@ def _run(given: list[str]) -> int:
         _drop_output()
     except UnicodeEncodeError as error:
         lacking = error.object[error.start : error.end]
-        _tell_unwritten(command, f"{error.encoding} has no {lacking!a}: set PYTHONIOENCODING=utf-8, or use --json")
+        _tell_unwritten(
+            command, f"{error.encoding} cannot encode {lacking!a}: set PYTHONIOENCODING=utf-8, or use --json"
+        )
     except OSError as error:
         if error.errno not in NO_ROOM:
             raise
@@ -178,13 +180,13 @@ def _no_command(given: Sequence[str]) -> str:
     first, *rest = given
     if first.startswith("-"):
         command = next((each for each in rest if each in NAMES), "COMMAND")
-        return f"{first} follows the command: copycat {command} {first} ..."
+        return f"{first} must come after the command: copycat {command} {first} ..."
     likely = ELSEWHERE.get(first) or next(iter(get_close_matches(first, set(NAMES) - set(HIDDEN), 1)), None)
     return f"there is no command {first!r}" + (f": did you mean {likely}?" if likely else "; copycat --help lists them")
 
 
 def _tell_unwritten(command: Subcommand, why: str) -> None:
-    text = f"its output cannot be written: {why}. What it was to do may be done all the same"
+    text = f"its output cannot be written: {why}. The operation itself may have succeeded"
     print(f"copycat {command.name}: {text}", file=sys.stderr)
 
 

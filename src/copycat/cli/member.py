@@ -16,23 +16,23 @@ from copycat.util.waiting import Backoff
 SETTINGS = (
     SOME_MEMBERS,
     TLS,
-    timeout(30.0, "how long to try (30)"),
+    timeout(30.0, "how long to keep trying (default: 30)"),
 )
 
 EPILOG = """\
 example: copycat member remove c --members 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003
 
-promote    give a member its vote, once it has all data
-demote     take its vote
-remove     remove it for good; its id cannot be used again
-transfer   make it the leader; without an ID, the member that has the most data
+promote    make a passive member a voter, once it has caught up
+demote     make a voter a passive member
+remove     remove the member permanently; its id cannot be used again
+transfer   transfer leadership to the member; without an ID, to the most up-to-date member
 
 To add a member, start it with `copycat server --join`.
 
-JSON: index, members and passive; of transfer also leader.
+JSON: index, members and passive; for transfer, also leader.
 
-exit status: 0 done, also if nothing had to change; 1 not done: the message says why; 2 wrong usage; 3 no answer from
-the cluster, or it cannot do this now.
+exit status: 0 success, even if nothing had to change; 1 failed (see the message); 2 usage error; 3 no response from the
+cluster, or it cannot make the change now.
 """
 
 LOOK_SECONDS = 1.0  # per member
@@ -113,16 +113,16 @@ def _why_not(cluster: Mapping[str, Any], wanted: str) -> str:
         for name, answer in others.items()
         if name == (wanted or name) and not has_answered(answer)
     ]
-    reason = "; ".join(silent) or "no other is level with it and can be reached by it"
+    reason = "; ".join(silent) or "no other member is both reachable and caught up"
     return f"{cluster['leader']} still leads: {reason}"
 
 
 @Subcommand(
-    summary="change the members of a cluster, or its leader",
+    summary="change the membership of a cluster, or transfer leadership",
     settings=SETTINGS,
     epilog=EPILOG,
     arguments=(
-        Argument("action", choices=sorted(ACTIONS), help="what to do"),
+        Argument("action", choices=sorted(ACTIONS), help="the change to make"),
         Argument("member", metavar="ID", nargs="?", default="", help="the member to change"),
         JSON,
     ),

@@ -18,21 +18,22 @@ from copycat.raft.offline.repair import survey, write_backup
 SETTINGS = (
     Setting(name="to", metavar="FILE", help="the backup to write, which must not exist; - is stdout", is_required=True),
     FORCE,
-    switch("accept-loss", "write the backup even if acknowledged data is lost, or may be", is_daring=True),
+    switch("accept-loss", "write the backup even if acknowledged data is or may be lost", is_daring=True),
     *MACHINE_SETTINGS,
 )
 
 EPILOG = """\
 example: copycat repair data/a --to saved.backup
 
-For a single member with a damaged log, or when less than a majority of the members is left. Stop the members, and
-name all directories that still exist; they are not changed. The most complete one is written as a backup, from which
-`copycat restore` makes a new cluster. With undamaged directories of a majority of the voters, nothing is lost;
-older copies do not count. Otherwise the command says what is lost, and writes nothing without --accept-loss.
+Use this if a single-member cluster has a damaged log, or if fewer than a majority of the members remain. Stop the
+members, and name all directories that still exist; they are not modified. The most complete directory is written as a
+backup, from which `copycat restore` creates a new cluster. No data is lost if you have undamaged directories of a
+majority of the voters, not counting old copies of directories. Otherwise the command reports the loss, and writes
+nothing without --accept-loss.
 
 JSON: path, index, size, from and losses.
 
-exit status: 0 the backup was written; 1 refused: the message says why; 2 wrong usage.
+exit status: 0 the backup was written; 1 refused (see the message); 2 usage error.
 """
 
 
@@ -80,6 +81,6 @@ def _repair(options: Namespace, path: str) -> tuple[str, dict[str, Any]]:
 
 def _stopped(disk: ReadOnlyDisk, directory: str) -> Inspection:
     if not Path(directory).is_dir():
-        raise ConfigurationError(f"{directory} is no directory: name the one given to a server as --data")
+        raise ConfigurationError(f"{directory} is not a directory: name the one given to a server as --data")
     require_stopped(directory, str(Path(directory) / LOCK_FILE))
     return find(disk, directory)

@@ -25,26 +25,26 @@ EPILOG = """\
 example: copycat replay data/a --resources acme.bank:Bank
          copycat replay monday.backup --resources acme.bank:Bank --old ../release-1
 
-It only reads, and needs no server. It applies the log of the directory from its oldest snapshot on. For a backup, it
-checks only that the classes can load its state. With --old it also applies the log with the classes of the same names
-in that folder, and names the first command whose answer differs. Texts of exceptions may differ.
+The command is read-only and needs no server. It applies the directory's log, starting at the oldest snapshot. For a
+backup, it only checks that the classes can load the state. With --old, it also applies the log with the classes of the
+same names in that folder, and reports the first command whose result differs. Exception messages are allowed to differ.
 
 JSON: first_index, last_index, commands and difference.
 
-exit status: 0 no difference; 1 a member with these classes would halt, or compute something else: the message says
-where; 2 wrong usage.
+exit status: 0 no difference; 1 a member with these classes would halt, or compute a different result (the message says
+where); 2 usage error.
 """
 
 OWN_SETTINGS = (
     *(each for each in MACHINE_SETTINGS if each.name == "resources"),
     Setting(
-        name="old", metavar="FOLDER", help="a folder with the modules of the earlier release, to compare their answers"
+        name="old", metavar="FOLDER", help="a folder with the modules of the earlier release, to compare results with"
     ),
 )
 
 
 @Subcommand(
-    summary="try a new release of your classes on real data",
+    summary="test a new release of your classes on real data",
     settings=OWN_SETTINGS,
     epilog=EPILOG,
     arguments=(
@@ -55,7 +55,7 @@ OWN_SETTINGS = (
 def replay(options: Namespace) -> int:
     """Apply the log with the user's classes, and print the first unsupported command or difference."""
     if not options.resources:
-        raise SettingError("--resources is needed: which classes are to continue with this data?")
+        raise SettingError("--resources is needed: name the classes to test with this data")
     options.machine = None
     with readable(options.path) as options.path:
         return _replay(options)
@@ -133,7 +133,7 @@ def _compare(rehearsal: Rehearsal, lines: Iterator[str]) -> tuple[int, str]:
     said = _read(next(lines, ""))
     states = said.get("states") if isinstance(said, dict) else None
     if not isinstance(states, dict):
-        raise ConfigurationError("the earlier release did not come to the end of the log")
+        raise ConfigurationError("the earlier release did not reach the end of the log")
     names = dict.fromkeys([*states, *rehearsal.states])
     apart = [name for name in names if states.get(name) != rehearsal.states.get(name)]
     return count, f"every command answers as before, but the state differs: {'; '.join(apart)}" if apart else ""

@@ -24,7 +24,7 @@ from copycat.util.place import directory_of
 
 SETTINGS = (
     switch("check", "write nothing: check that the backup can be restored, and show its contents"),
-    Setting(name="id", help="the member to make, one of those in --members"),
+    Setting(name="id", help="the member to restore, which must be in --members"),
     Setting(
         name="members",
         metavar="LIST",
@@ -36,14 +36,14 @@ SETTINGS = (
         name="data",
         metavar="DIR",
         parse=directory_of,
-        help="the directory to make, new or empty",
+        help="the data directory to create, which must be new or empty",
         is_required=True,
         unless="check",
     ),
-    switch("all", "make the directories of all members on this host, each named after its id, under --data"),
+    switch("all", "create the directories of all members on this host, each named after its id, under --data"),
     switch(
         "without-permissions",
-        "turn permissions off in the new cluster, for example if it has no certificates; for every member or none",
+        "turn permissions off in the new cluster, for example if it has no certificates; use for all members or none",
     ),
     *MACHINE_SETTINGS,
 )
@@ -51,20 +51,21 @@ SETTINGS = (
 EPILOG = """\
 example: copycat restore monday.backup --id a --members a=10.0.0.1:5001,b=10.0.0.2:5001,c=10.0.0.3:5001 --data data/a
 
-Run it once for each member, on its host, with the same backup and the same members. Then start the members. They form a
-new cluster with the state of the backup, but without its sessions: locks are free, and ephemeral entries are gone.
-Fencing tokens of the new cluster are higher than all of the old one. Stop the old cluster first, or its clients will
-continue to use it.
+Run this once for each member, on its host, with the same backup and the same --members. Then start the members. They
+form a new cluster with the state of the backup, but without its sessions: locks are free, and ephemeral entries are
+removed. The new cluster's fencing tokens are higher than all tokens of the old cluster. Stop the old cluster first, or
+its clients will continue to use it.
 
-With --check it restores the backup into a temporary directory, starts a single member with it that accepts no
-connections, and removes both again: `copycat restore monday.backup --check`.
+With --check, the command restores the backup into a temporary directory, starts a single member there that accepts no
+connections, and then removes both: `copycat restore monday.backup --check`.
 
-If it is interrupted, run it again. Members that were made by another release, or of another file, form no cluster.
+If the command is interrupted, run it again. Members that were restored by different releases, or from different files,
+cannot form a cluster.
 
 JSON: backup_index, index, begins_with and directories; with --check path, index, cluster_id, written, resources and
 entries.
 
-exit status: 0 done; 1 refused, and nothing was written: the message says why; 2 wrong usage.
+exit status: 0 success; 1 refused, and nothing was written (see the message); 2 usage error.
 """
 
 PERMISSIONS = """\
@@ -72,12 +73,12 @@ permissions are on in this state: clients need certificates, and that of user ad
 none, as in a test, restore every member with --without-permissions."""
 
 UNSURE = """\
-The clock of this host is behind the backup. If anything was restored from it before, or from a later one, fencing
-tokens of then may come again: set the clock and restore again."""
+The clock of this host is behind the backup. If this backup or a later one was restored before, the fencing
+tokens issued since then may be repeated: set the clock and restore again."""
 
 
 @Subcommand(
-    summary="make a new cluster from a backup",
+    summary="create a new cluster from a backup",
     settings=SETTINGS,
     epilog=EPILOG,
     arguments=(
@@ -109,7 +110,7 @@ def _restore(options: Namespace, path: str) -> int:
         for member, storage in storages.items():
             write_directory(storage, restored, member, members, random.SystemRandom())
     except KeyboardInterrupt:
-        print("interrupted: not every member is restored; the same command begins again", file=sys.stderr)
+        print("interrupted: not every member is restored; run the same command again", file=sys.stderr)
         raise
     if restored.gap.is_unsure:
         print(UNSURE, file=sys.stderr)

@@ -122,6 +122,7 @@ def option(kind: Any, name: str, *, flag: str = "", usual: str = "", **given: An
     found = re.search(rf"\n *{name}: (.+?)\.(?:\s|$)", kind.__doc__ or "", re.DOTALL)
     text = " ".join(found[1].split()) if found else ""  # python -OO strips docstrings
     text = re.sub(r"`(\w+)`", lambda other: f"--{other[1].replace('_', '-')}", text)
+    text = re.sub(r"^[A-Z](?=[a-z ])", lambda first: first[0].lower(), text)  # help texts start in lower case
     flag = flag or name.removesuffix("_ms").replace("_", "-")
     if isinstance(default, bool):
         return switch(flag, text)
@@ -133,31 +134,31 @@ def option(kind: Any, name: str, *, flag: str = "", usual: str = "", **given: An
             usual = f"{default:g} {within.unit.replace('seconds', 's')}"
         given |= {"parse": number_in(within), "metavar": METAVARS[within.unit]}
     if usual:
-        text = re.sub(r"(?=;)|$", f" ({usual})", text, count=1)
+        text = re.sub(r"(?=;)|$", f" (default: {usual})", text, count=1)
     return Setting(name=flag, help=text, default=default, **given)
 
 
 SETTINGS = (
     switch(
         "shared",
-        "share --data with programs of this host that open it with shared=True; --id and --members may be missing",
+        "share --data with programs on this host that open it with shared=True; --id and --members become optional",
     ),
     option(MemberOptions, "member", flag="id", is_required=True, unless="shared"),
     option(MemberOptions, "members", metavar="LIST", is_required=True, unless="shared"),
     Setting(
         name="data", metavar="DIR", parse=directory_of, help="the data directory of this member; created if missing"
     ),
-    switch("memory", "keep data in memory instead: it is lost when the process ends"),
+    switch("memory", "keep data in memory instead of on disk: it is lost when the process exits"),
     option(MemberOptions, "listen", metavar="HOST:PORT"),
     option(MemberOptions, "join"),
     switch(
         "renew",
-        "with an empty directory, after this id was removed from the cluster: join as the next one, a.2 after a",
+        "if the directory is empty and this id was removed from the cluster, join under a new id, such as a.2 for a",
     ),
-    switch("no-vote", "with --join: stay without a vote, and only answer SERIALIZABLE reads"),
+    switch("no-vote", "with --join: remain a passive member, which has no vote and serves only SERIALIZABLE reads"),
     replace(
         RESOURCES,
-        help="a resource or state machine of your own; may be repeated; every member needs the same ones",
+        help="a custom resource or state machine class; may be repeated; must be the same on every member",
     ),
     option(RaftConfig, "election_timeout_ms"),
     option(RaftConfig, "heartbeat_ms", usual="a fifth of the election timeout"),
@@ -166,8 +167,8 @@ SETTINGS = (
         metavar="US",
         parse=number_in(Range(0, AWAKE_MAX_US, "microseconds")),
         default=0,
-        help="microseconds that the server looks for the next command before it sleeps (0), while commands come one "
-        f"after another; up to {AWAKE_MAX_US}; with spare processors, 500 shortens answers",
+        help="microseconds to busy-poll for the next command before sleeping, while commands arrive in quick "
+        f"succession (default: 0); at most {AWAKE_MAX_US}; with spare CPUs, 500 reduces latency",
     ),
     option(MemberOptions, "tls", metavar="FILE", parse=named_or_none),
     option(MemberOptions, "tls_optional"),
@@ -175,7 +176,7 @@ SETTINGS = (
     *ETCD_SETTINGS,
     option(Storage, "snapshot_log_size"),
     option(Storage, "free_space_min"),
-    option(MemberOptions, "memory_limit", usual="default: four fifths of the machine or container"),
+    option(MemberOptions, "memory_limit", usual="four fifths of the machine or container"),
     option(MemberOptions, "check_interval"),
     option(MemberOptions, "level_max"),
     option(MemberOptions, "level_after"),
@@ -190,7 +191,7 @@ SETTINGS = (
         name="metrics",
         metavar="HOST:PORT",
         parse=Address.parse,
-        help="with --tls: serve /metrics there over TLS, to certificates with the right metrics; needs uvicorn",
+        help="with --tls: serve /metrics on this address over TLS, to users with the metrics right; needs uvicorn",
     ),
     Setting(
         name="stay",
@@ -198,7 +199,7 @@ SETTINGS = (
         parse=duration,
         default=0.0,
         help="for containers: how long the process stays live but not ready after the member was removed or has "
-        "halted, such as 1m (0)",
+        "halted, such as 1m (default: 0)",
     ),
     Setting(
         name="log-level",
@@ -212,21 +213,21 @@ SETTINGS = (
         metavar="FORMAT",
         parse=one_of("text", "json"),
         default="text",
-        help="text (the default), or json: an object on each line",
+        help="text (the default), or json for one object per line",
     ),
 )
 
 EPILOG = """\
 example: copycat server --id a --members a=127.0.0.1:5001,b=127.0.0.1:5002,c=127.0.0.1:5003 --data data/a
 
-Runs until SIGTERM or SIGINT, which stop it cleanly; a second signal stops it at once. Without a majority it waits, and
-logs which members are missing. Prints one line once it serves and knows a leader.
+Runs until SIGTERM or SIGINT, which stop it cleanly; a second signal stops it immediately. Without a majority it waits,
+and logs which members are missing. Prints one line once it is serving and knows the leader.
 
-With --shared it holds a directory for programs that share it, in the place of one of them; a failed disk does not end
-it then. --etcd, for programs written for etcd, needs uvicorn.
+With --shared, it serves a shared directory so that none of the programs that share it has to; a disk failure then does
+not stop the process. --etcd serves programs written for etcd, and needs uvicorn.
 
-exit status: 0 stopped by a signal; 1 could not start: the message says why; 2 wrong usage; 70 the disk failed; 71 the
-member was removed or has halted: find out why before you start it again.
+exit status: 0 stopped by a signal; 1 could not start (see the message); 2 usage error; 70 the disk failed; 71 the
+member was removed or has halted: find out why before you restart it.
 """
 
 LASTING: Final = (ForeignDirectoryError, CorruptionError, InvariantError)
@@ -238,7 +239,7 @@ LASTING: Final = (ForeignDirectoryError, CorruptionError, InvariantError)
     settings=SETTINGS,
     epilog=EPILOG,
     arguments=(
-        Argument("--json", action="store_true", help="print that one line as a JSON object: its status"),
+        Argument("--json", action="store_true", help="once ready, print the status as a JSON object"),
         # For a parent process that holds the other end of stdin.
         Argument("--until-eof", action="store_true", help=SUPPRESS),
     ),
@@ -257,7 +258,7 @@ def server(options: Namespace) -> int:
         _log_end(error)
         return WRONG_USAGE if isinstance(error, SettingError) else status_of(error)
     except Exception:
-        _log.critical("the server ends, by a fault of its own", exc_info=True, extra={"event": "ended"})
+        _log.critical("the server is exiting because of an internal error", exc_info=True, extra={"event": "ended"})
         return FAILED
 
 
@@ -274,9 +275,9 @@ def _serve(options: Namespace, tell: Callable[[CopycatError], None]) -> int:
     """
     open_as_many_as_allowed()
     if options.http_actions and options.http is None:
-        raise SettingError("--http-actions goes with --http HOST:PORT")
+        raise SettingError("--http-actions requires --http HOST:PORT")
     if options.metrics is not None and options.tls is None:
-        raise SettingError("--metrics goes with --tls FILE; without certificates, --http serves /metrics")
+        raise SettingError("--metrics requires --tls FILE; without certificates, --http serves /metrics")
     if options.renew and not options.shared:
         renew(options, storage_of(options))
     elif not options.shared:
@@ -384,7 +385,7 @@ class SharedService(Service):
         if options.renew:
             raise SettingError("--renew is for a member that has its directory for itself: leave out --shared")
         if (options.id is None) != (options.members is None):
-            raise SettingError("--id and --members go together: which of the members is this one?")
+            raise SettingError("--id and --members must be given together")
         storage = storage_of(options)
         if options.members is None:
             options.id = ALONE
@@ -535,7 +536,7 @@ def transport_of(options: Namespace) -> TcpTransport:
         ConfigurationError: If the settings are invalid or conflict.
     """
     if options.tls_optional and options.tls is None:
-        raise SettingError("--tls-optional goes with --tls FILE")
+        raise SettingError("--tls-optional requires --tls FILE")
     return TcpTransport(tls=options.tls, tls_optional=options.tls_optional, insecure=options.insecure)
 
 
@@ -547,7 +548,7 @@ def server_of(options: Namespace, storage: Storage | None = None, **more: Any) -
     """
     # This is only a warning, because a member that joined as a learner may be restarted without --join.
     if options.no_vote and not options.join:
-        _log.warning("--no-vote changes nothing without --join; copycat member demote takes the vote of a member")
+        _log.warning("--no-vote changes nothing without --join; to remove a member's vote, use copycat member demote")
     return make_server(
         options.id,
         options.members,

@@ -59,7 +59,7 @@ def servers_of(named: str, tls: TlsSource | None) -> Way:
     """
     place = place_named(named)
     if isinstance(place, Servers):
-        return members_of(named, "nor is there such a directory"), {"tls": place.tls or tls}
+        return members_of(named, "and there is no such directory"), {"tls": place.tls or tls}
     from copycat.cli.guest import holder_of_shared  # imported lazily: it loads the whole server
     from copycat.io.transport.tcp import TcpTransport
 

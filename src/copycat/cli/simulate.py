@@ -40,37 +40,55 @@ from copycat_trials.seeds.settings import CIRCUMSTANCES
 from copycat_trials.seeds.shrink import TRIES, shrink
 
 SETTINGS = (
-    Setting(name="seeds", metavar="N", parse=positive_integer, help="how many seeds (1 with --seed, else 100)"),
     Setting(
-        name="seed", metavar="N", parse=integer, help="the first seed (0); alone: that one, with all there is to tell"
+        name="seeds",
+        metavar="N",
+        parse=positive_integer,
+        help="the number of seeds (default: 1 with --seed, otherwise 100)",
     ),
     Setting(
-        name="seconds", metavar="S", parse=positive_duration, default=SECONDS, help="simulated seconds of faults (60)"
+        name="seed",
+        metavar="N",
+        parse=integer,
+        help="the first seed (default: 0); without --seeds, run only this seed and print its full report",
+    ),
+    Setting(
+        name="seconds",
+        metavar="S",
+        parse=positive_duration,
+        default=SECONDS,
+        help="simulated seconds of faults (default: 60)",
     ),
     Setting(
         name="schedule",
         metavar="NAME",
         parse=one_of(*SCHEDULES),
-        help=f"let this happen, as each seed varies it, instead of what seeds draw: {', '.join(SCHEDULES)}",
+        help=f"run this scenario, varied by each seed, instead of random faults: {', '.join(SCHEDULES)}",
     ),
-    Setting(name="jobs", metavar="N", parse=positive_integer, help="processes to use (one for each CPU)"),
-    Setting(name="script", metavar="FILE", help="do what this file says, instead of what a seed draws"),
-    Setting(name="shrink", is_switch=True, help="if it fails, look for less that fails in the same way"),
-    Setting(name="tries", metavar="N", parse=positive_integer, default=TRIES, help=f"runs to shrink by ({TRIES})"),
-    Setting(name="write", metavar="FILE", help="write there what was done, or the least that fails, as a script"),
+    Setting(name="jobs", metavar="N", parse=positive_integer, help="the number of processes (default: one per CPU)"),
+    Setting(name="script", metavar="FILE", help="run the script in this file instead of random faults"),
+    Setting(name="shrink", is_switch=True, help="if the run fails, search for a smaller run with the same failure"),
+    Setting(
+        name="tries",
+        metavar="N",
+        parse=positive_integer,
+        default=TRIES,
+        help=f"the maximum number of runs for --shrink (default: {TRIES})",
+    ),
+    Setting(name="write", metavar="FILE", help="save the run as a script, or with --shrink the smallest failing run"),
 )
 
 EPILOG = """\
 example: copycat simulate --seeds 20
 
-Each seed draws a cluster, the work of its clients, and a mix of faults. The same seed repeats the same run, to the
-byte. If a seed fails, the output says how to repeat it. --shrink then removes one fault after another while the run
-still fails, and prints what is left as a short script.
+Each seed determines a cluster, a client workload and a mix of faults. The same seed reproduces the same run, byte for
+byte. If a seed fails, the output shows how to reproduce it. --shrink then removes faults one by one as long as the run
+still fails, and prints the remaining faults as a short script.
 
-With --schedule one of these happens instead, and the seed decides when and to which member:
+With --schedule, one of these scenarios runs instead, and the seed decides its timing and the affected member:
 {schedules}
 
-exit status: 0 no promise was broken; 1 a seed failed, or too little happened to prove anything; 2 wrong usage.
+exit status: 0 all guarantees held; 1 a seed failed, or fault coverage was too low to prove anything; 2 usage error.
 """.format(schedules="\n".join(f"  {name:9} {schedule.about}" for name, schedule in SCHEDULES.items()))
 
 PROGRESS_SECONDS = 10.0
@@ -80,7 +98,7 @@ FEW = 100
 
 
 @Subcommand(
-    summary="clusters in virtual time, under faults drawn from seeds",
+    summary="simulate clusters in virtual time under random, reproducible faults",
     settings=SETTINGS,
     epilog=EPILOG,
     prefix="COPYCAT_SIMULATE_",
@@ -90,7 +108,7 @@ def simulate(options: Namespace) -> int:
     """Run the simulations, and return 0 if no seed failed and the fault coverage was sufficient."""
     is_one = options.script or options.shrink or options.write
     if options.schedule is not None and (is_one or options.seconds != SECONDS):
-        raise SettingError("with --schedule there can be no --seconds, --script, --shrink or --write")
+        raise SettingError("--schedule cannot be combined with --seconds, --script, --shrink or --write")
     if is_one:
         return run_script(options)
     first = options.seed if options.seed is not None else 0
@@ -267,7 +285,7 @@ def run_script(options: Namespace) -> int:
     if options.seeds is not None and options.seeds != 1:
         raise SettingError("--script, --shrink and --write are about one simulation: name it with --seed, not --seeds")
     if options.script and options.seconds != SECONDS:
-        raise SettingError("a script says itself how many seconds its faults last: leave --seconds out")
+        raise SettingError("a script sets its own duration: leave out --seconds")
     logging.disable(logging.CRITICAL)  # a cluster under faults logs a lot
     if options.script:
         with readable(options.script) as path:

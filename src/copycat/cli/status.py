@@ -31,7 +31,7 @@ from copycat.util.waiting import Backoff
 SETTINGS = (
     SERVERS,
     TLS,
-    timeout(3.0, "how long to wait for each member (3)"),
+    timeout(3.0, "how long to wait for each member (default: 3)"),
     Setting(
         name="wait",
         metavar="SECONDS",
@@ -44,15 +44,15 @@ EPILOG = """\
 example: copycat status 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003
          copycat status data/
 
-It finds the other members through those that you name. One that belongs to another cluster is unreachable. A directory
-is one that programs share; it has a status only while one of them has it open.
+The command discovers the other members through the members that you name. A member of another cluster is shown as
+unreachable. You can also name a shared directory, which has a status only while a program has it open.
 
-JSON: leader (an id or null), refuses_for (low_space, low_memory or null), term, why_no_leader, and members: by id,
-{"unreachable": reason} or what the member reports.
+JSON: leader (an id or null), refuses_for (low_space, low_memory or null), term, why_no_leader, and members, which maps
+each id to that member's status or to {"unreachable": reason}.
 
-exit status: 0 there is a leader, and with --wait every member is ready; 1 otherwise: the output says why; 2 wrong
-usage; 3 no member answered. The status is also 0 while the leader refuses writes because disk space or memory is low;
-the line about the leader says so.
+exit status: 0 there is a leader, and with --wait every member is ready; 1 otherwise (see the output); 2 usage error; 3
+no member responded. The status is also 0 while the leader refuses writes because disk space or memory is low; the line
+about the leader reports this.
 """
 
 COLUMNS = {
