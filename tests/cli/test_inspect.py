@@ -14,6 +14,7 @@ import copycat
 from copycat import ConsistencyLevel, PersistenceMode
 from copycat.access import Right
 from copycat.atomic import DistributedAtomicValue, DistributedCounter
+from copycat.cli.inspect import describe
 from copycat.cli.main import main
 from copycat.collections import DistributedMap, DistributedSet
 from copycat.coordination import DistributedLock, DistributedQueue, DistributedSemaphore, DistributedTopic
@@ -129,6 +130,14 @@ async def test_a_person_reads_the_same(tmp_path: Path, capsys: pytest.CaptureFix
     assert capsys.readouterr().out.startswith("1: INITIALIZE, term 1, log time ")
     assert main(["inspect", str(tmp_path), "--at", "end", "--resource", "limit"]) == 0
     assert '"value": 7' in capsys.readouterr().out
+
+
+async def test_member_that_has_not_voted_is_shown_with_a_vote_for_nobody(tmp_path: Path, shown: Shown) -> None:
+    await filled(tmp_path)
+    inspection = shown(tmp_path)
+    inspection["metadata"]["vote"] = None
+
+    assert ", vote for nobody, " in describe(inspection)
 
 
 async def test_a_member_that_halted_for_its_state_says_so_and_shows_what_it_put_aside(

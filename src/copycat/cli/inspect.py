@@ -230,7 +230,7 @@ def describe(seen: Mapping[str, Any]) -> str:
         cluster = metadata["cluster_id"]
         parts.append(
             f"member {metadata['member_id']}, {'cluster ' + cluster[:8] if cluster else 'in no cluster yet'}, term "
-            f"{metadata['term']}, vote {metadata['vote'] or 'for no client'}, incarnation {metadata['incarnation'][:8]}"
+            f"{metadata['term']}, vote {metadata['vote'] or 'for nobody'}, incarnation {metadata['incarnation'][:8]}"
         )
         if metadata["levels"]:
             parts.append(f"levels: {', '.join(f'{name} {level}' for name, level in metadata['levels'].items())}")
