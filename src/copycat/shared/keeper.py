@@ -1,6 +1,7 @@
-"""The keeper of a shared directory, as a program: `python -I -S keeper.py DIRECTORY [NAME=NUMBER]…`. See `keeping`.
+"""The entry point of the keeper, a dedicated process that serves a shared directory. See the `keeping` module.
 
-`keeping.KeeperProgram` starts it. COPYCAT_KEEPER_PATH says where Copycat is.
+`KeeperSpawner` runs it as `python -I -S keeper.py DIRECTORY [NAME=NUMBER]…`, and passes the location of Copycat in
+COPYCAT_KEEPER_PATH.
 """
 
 import os
@@ -9,24 +10,24 @@ from contextlib import closing, suppress
 from typing import Any
 
 READY = "ready"
-"""The line that ends what it says to the worker that has started it. After that, it has a log of its own."""
+"""The last line that the keeper writes to the worker that started it. After that, it logs to its own file."""
 
 NAME = "copycat-keeper"
-"""Of its process, on Linux: by this it is known when it has ended, too."""
+"""The keeper's process name on Linux, which identifies the keeper even after it has exited."""
 
 LOG_FILE = "keeper.log"
 LOG_BYTES_MAX = 1 << 20
-"""The next keeper empties a longer one."""
+"""The size above which a starting keeper empties the log file."""
 
 LAST_SECONDS = 0.8
-"""Who told it to end, such as a service manager, need not wait longer."""
+"""The maximum time that the keeper takes to exit after a signal, for example from a service manager."""
 
 
 def main(directory: str, **numbers: Any) -> None:
-    """Hold the directory for those who use it.
+    """Serve `directory` for as long as other processes use it.
 
     Args:
-        numbers: options of its server, see `MemberOptions.numbers`.
+        **numbers: Numeric options for the server. See `MemberOptions.numbers`.
     """
     import asyncio
     import logging
@@ -42,7 +43,7 @@ def main(directory: str, **numbers: Any) -> None:
     from copycat.util.loop_thread import kept_awake
     from copycat.util.open_files import become_owner, open_as_many_as_allowed
 
-    become_owner(directory, needed=[os.__file__, __file__])  # which root may have for itself
+    become_owner(directory, needed=[os.__file__, __file__])  # these files may be readable only by root
     _log_in(directory)
     open_as_many_as_allowed()
     spare_collector()
@@ -66,23 +67,26 @@ def main(directory: str, **numbers: Any) -> None:
         )
 
         def end() -> None:
-            loop.call_later(LAST_SECONDS, os._exit, 0)  # what is on disk is whole at any moment
+            loop.call_later(LAST_SECONDS, os._exit, 0)  # the data on disk is consistent at any moment
             keeper.end()
 
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             loop.add_signal_handler(number, end)
         await keeper.keep()
-        os._exit(0)  # sooner than the loop would end
+        os._exit(0)  # faster than shutting down the event loop
 
     _leave_worker()
     try:
         asyncio.run(keep())
-    except Exception:  # a worker holds instead
+    except Exception:  # a worker serves the directory instead
         logging.getLogger(__name__).exception("the keeper of %s ends", directory)
 
 
 def _stand_alone() -> None:
-    """Give up what the worker had set for itself alone, as far as this user may: it serves the others, too."""
+    """Reset the signal mask, resource limits and scheduling settings inherited from the worker, where permitted.
+
+    The keeper serves all workers, so the settings of one worker should not apply to it.
+    """
     import resource
     import signal
 
@@ -102,16 +106,20 @@ def _stand_alone() -> None:
 
 
 def _leave_worker() -> None:
-    """Tell the worker that this has begun, and let go of the pipe to it."""
+    """Report to the worker that the keeper has started, and close the pipe to the worker."""
     nowhere = os.open(os.devnull, os.O_RDWR)
-    with suppress(OSError):  # it waits no more
+    with suppress(OSError):  # the worker has stopped waiting
         os.write(2, f"{READY}\n".encode())
     os.dup2(nowhere, 2)
     os.close(nowhere)
 
 
 def _log_in(directory: str) -> None:
-    """Write warnings to a file. Raises OSError: a keeper that could not say why it ends does not begin."""
+    """Send warnings to the keeper's log file in `directory`.
+
+    Raises:
+        OSError: If the file cannot be opened. A keeper that could not log why it exits does not start.
+    """
     import logging
 
     from copycat.io.storage.locks import Place
@@ -130,13 +138,16 @@ def _log_in(directory: str) -> None:
 if __name__ == "__main__":
     with suppress(OSError), open("/proc/self/comm", "wb") as comm:
         comm.write(NAME.encode())
-    if os.fork():  # before anything is loaded, because the program that started this waits
+    # Fork before importing anything, because the program that started this process is waiting.
+    if os.fork():
         os._exit(0)
-    sys.path += os.environ.pop("COPYCAT_KEEPER_PATH").split(os.pathsep)  # last, as packages are: some hide Python's own
+    # Append these paths, like site-packages, because some packages would shadow the standard library.
+    sys.path += os.environ.pop("COPYCAT_KEEPER_PATH").split(os.pathsep)
     try:
         _stand_alone()
         main(sys.argv[1], **{name: int(value) for name, value in (each.split("=") for each in sys.argv[2:])})
-    except BaseException as error:  # before it had a log
+    except BaseException as error:  # raised before logging was set up
         print(f"{type(error).__name__}: {error}", file=sys.stderr, flush=True)  # noqa: T201  # the worker logs it
     finally:
-        os._exit(0)  # no failure to the process that inherits it, such as process 1 of a container
+        # Never report a failure to the process that adopts the keeper, such as process 1 of a container.
+        os._exit(0)
