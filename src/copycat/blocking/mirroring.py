@@ -1,4 +1,4 @@
-"""`with` for live copies. Any thread reads one directly; the event loop keeps it up to date."""
+"""Live local copies of resources for the blocking API. Any thread can read them; the event loop updates them."""
 
 from collections.abc import Callable, ItemsView, Iterable, Iterator, Mapping, Set, ValuesView
 from contextlib import suppress
@@ -20,9 +20,9 @@ V = TypeVar("V")
 
 
 class Mirror(Generic[A]):
-    """The base of live copies, each in front of one that is awaited."""
+    """The base class of blocking live copies. Each wraps the corresponding asynchronous mirror."""
 
-    _is_left = True  # nothing follows the resource for this one
+    _is_left = True  # outside the `with` block, so there is nothing to close
 
     def __init__(self, bridge: Bridge, awaited: A) -> None:
         self._bridge = bridge
@@ -41,7 +41,7 @@ class Mirror(Generic[A]):
             self._is_left = False
             self._bridge.wait(self._awaited.__aenter__)
         except BaseException:
-            self.close()  # Ctrl-C may come when it has begun
+            self.close()  # Ctrl-C may arrive after the mirror has started
             raise
         return self
 
@@ -53,17 +53,17 @@ class Mirror(Generic[A]):
         self._is_left = True
 
     def __del__(self) -> None:
-        """Ctrl-C, or what another signal handler raises, may come when this is left, before a line of that has run."""
+        """Close the mirror if Ctrl-C, or another signal handler's exception, prevented `__exit__` from doing so."""
         if not self._is_left:
             self.close()
 
     def close(self) -> None:
-        """Stop following, as when the body is left; idempotent."""
+        """Stop updating this copy, as leaving the `with` block does. It is safe to call this twice."""
         self._bridge.tell(self._awaited.close)
 
 
 class EntriesMirror(Mirror[E]):
-    """The base of the live copies of maps and sets."""
+    """The base class of the live copies of maps and sets."""
 
     @property
     def version(self) -> int:
@@ -74,21 +74,27 @@ class EntriesMirror(Mirror[E]):
         return len(self._copy())
 
     def reached(self, version: int | None = None, *, timeout: Timeout = ...) -> None:
-        """Wait until this copy has everything that was written, by any client, before this call; or up to a `version`,
-        as of an entry or a change.
+        """Wait until this copy includes every write that any client completed before this call.
 
-        Raises QueryTimeoutError; ConfigurationError for a version that the cluster has not come to; and why the copy
-        is no longer updated.
+        If the copy is no longer being updated, this raises the error that stopped it.
+
+        Args:
+            version: Wait for this log index instead, for example the version of an entry or a change.
+
+        Raises:
+            QueryTimeoutError: If the timeout expires.
+            ConfigurationError: If the cluster has not reached `version`.
         """
         self._bridge.wait(self._awaited.reached, version, timeout=timeout)
 
 
 class MapMirror(EntriesMirror["collections.MapMirror[K, V]"], Mapping[K, V]):
-    """A live copy of a map, or of the keys with a prefix: a Mapping, for the body of its `with`, and for any thread.
+    """A live local copy of a map, or of its keys with a prefix. Any thread can read it as a Mapping.
 
-    It shows the map as it was at one log index, `version`: some milliseconds ago, or when there was contact with the
-    cluster last. Each iteration shows one moment. When it cannot continue, as when the map was deleted, reading raises
-    why, as it raises ClosedError after the body.
+    It is valid inside its `with` block, and shows the map at one log index, `version`. That state is a few milliseconds
+    old, or dates from the last contact with the cluster. Each iteration sees one consistent state. If the copy cannot
+    be updated any more, for example because the map was deleted, reading raises that error. After the block, reading
+    raises ClosedError.
     """
 
     def __getitem__(self, key: K) -> V:
@@ -98,31 +104,35 @@ class MapMirror(EntriesMirror["collections.MapMirror[K, V]"], Mapping[K, V]):
         return iter(self._copy())
 
     def items(self) -> ItemsView[K, V]:
-        """The pairs of keys and values."""
+        """Return a view of the keys and values."""
         return self._copy().items()
 
     def values(self) -> ValuesView[V]:
-        """The values."""
+        """Return a view of the values."""
         return self._copy().values()
 
     def wait_for(self, condition: Callable[[Mapping[K, V]], object], *, timeout: Timeout = ...) -> None:
         """Wait until `condition(copy)` is true: `local.wait_for(lambda flags: len(flags) >= 3)`.
 
-        It is asked now and at every index that changes something, on the thread that follows the map: it must be quick,
-        and use nothing but what it is given, so it sees each state, however briefly it lasts, but for those that a gap
-        has swallowed.
+        The condition is checked now and after each log index that changes the map. It therefore sees even short-lived
+        states, except those skipped by a gap in the change history. It runs on the thread that updates the copy, so it
+        must be quick and use only its argument.
+
+        An exception from `condition`, or the error that stopped the copy, is raised here.
 
         Args:
-            timeout: in seconds; 0: not at all; None, the default: no limit. Raises QueryTimeoutError, what `condition`
-                raises, and why the copy is no longer updated.
+            timeout: Seconds to wait. 0 does not wait. The default, like None, means no limit.
+
+        Raises:
+            QueryTimeoutError: If the timeout expires.
         """
         self._bridge.wait(self._awaited.wait_for, condition, timeout=timeout)
 
 
 class SetMirror(EntriesMirror["collections.SetMirror[K]"], Set[K]):
-    """A live copy of a set, or of the members with a prefix: a Set, for the body of its `with`, and for any thread.
+    """A live local copy of a set, or of its members with a prefix. Any thread can read it as a Set.
 
-    It is of one moment, and ends, as a `MapMirror` does. `&`, `|`, `-` and `^` make a frozenset.
+    It has the same consistency and lifetime as a `MapMirror`. The operators `&`, `|`, `-` and `^` return a frozenset.
     """
 
     def __contains__(self, value: object) -> bool:
@@ -141,30 +151,42 @@ class SetMirror(EntriesMirror["collections.SetMirror[K]"], Set[K]):
 
 
 class ValueMirror(Mirror["atomic.ValueMirror[V]"], Generic[V]):
-    """A live copy of a value, for the body of its `with`, and for any thread.
+    """A live local copy of a value, which any thread can read inside the copy's `with` block.
 
-    It shows the value as it was some milliseconds ago, or when there was contact with the cluster last, and never an
-    older one than before. Of writes in quick succession it may show only the last. It ends as a `MapMirror` does.
+    The value is a few milliseconds old, or dates from the last contact with the cluster, and never goes back to an
+    older state. If several writes follow in quick succession, only the last may be seen. The copy has the same lifetime
+    as a `MapMirror`.
     """
 
     @property
     def value(self) -> V | None:
-        """The value, or None. Raises DecodeError while it is of another type."""
+        """The current value, or None if it is not set.
+
+        Raises:
+            DecodeError: While the stored value has another type.
+        """
         return self._copy().value
 
     def reached(self, *, timeout: Timeout = ...) -> None:
-        """Wait until this copy has what was written, by any client, before this call.
+        """Wait until this copy includes every write that any client completed before this call.
 
-        Raises QueryTimeoutError, and why the copy is no longer updated.
+        If the copy is no longer being updated, this raises the error that stopped it.
+
+        Raises:
+            QueryTimeoutError: If the timeout expires.
         """
         self._bridge.wait(self._awaited.reached, timeout=timeout)
 
     def wait_for(self, condition: Callable[[V | None], object], *, timeout: Timeout = ...) -> None:
-        """Wait until `condition(value)` is true: `local.wait_for(lambda price: price == 3)`. It is asked now, and for
-        every value that this copy shows, on the thread that follows the value: it must be quick.
+        """Wait until `condition(value)` is true: `local.wait_for(lambda price: price == 3)`.
+
+        The condition is checked now and for every new value of this copy. It runs on the thread that updates the copy,
+        so it must be quick. An exception from `condition`, or from reading the value, is raised here.
 
         Args:
-            timeout: in seconds; 0: not at all; None, the default: no limit. Raises QueryTimeoutError, what `condition`
-                raises, and what reading does.
+            timeout: Seconds to wait. 0 does not wait. The default, like None, means no limit.
+
+        Raises:
+            QueryTimeoutError: If the timeout expires.
         """
         self._bridge.wait(self._awaited.wait_for, condition, timeout=timeout)

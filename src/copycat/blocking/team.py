@@ -1,5 +1,6 @@
-"""`with` for a member of a group. Any thread sees the others. A member that was replaced gets an error when it next
-looks.
+"""Group membership for the blocking API.
+
+Any thread can read the member list. If another process replaces this member, the next read raises an error.
 """
 
 from collections.abc import Callable
@@ -17,11 +18,11 @@ V = TypeVar("V")
 
 
 class Team(PlainScope, MapMirror[str, V]):
-    """The members of a group by name, for the body of the `with` in which this process is one of them.
+    """A mapping of a group's members by name. This process is a member while the `with` block runs.
 
-    It is a live copy, as `MapMirror`: of one moment, some milliseconds ago. For moments, two members may see
-    different teams: what must never be done twice needs a lock besides. When another has joined by the same name, or
-    the group was deleted, reading raises that, and so does leaving.
+    Like a `MapMirror`, it is a consistent live copy that is a few milliseconds old. Two members may briefly see
+    different teams, so work that must never be done twice also needs a lock. If another process joins under the same
+    name, or the group is deleted, both reading and leaving the block raise an error.
     """
 
     def __init__(self, bridge: Bridge, awaited: group.Team[V]) -> None:
@@ -30,29 +31,33 @@ class Team(PlainScope, MapMirror[str, V]):
         self.name = awaited.name
 
     def owner(self, thing: object) -> str | None:
-        """The member that a thing falls to, such as "shard-7": the same for all who see the same members.
+        """Return the name of the member that is responsible for `thing`, or None if the group is empty.
 
-        When a member comes or goes, only what falls to it changes hands.
+        All processes that see the same members get the same name. When a member joins or leaves, only its own share
+        moves.
 
         Args:
-            thing: what can be a key of a map. None: there is no member just now.
+            thing: Any value that can be a map key, such as "shard-7".
         """
         self._copy()
         return self._team.owner(thing)
 
     def reached(self, version: int | None = None, *, timeout: Timeout = ...) -> None:
-        """Wait until this copy has all who joined before this call; otherwise as `MapMirror.reached`."""
+        """Wait until this copy includes every member that joined before this call. See `MapMirror.reached`."""
         super().reached(version, timeout=timeout)
 
     def wait_for(self, condition: Callable[[group.Team[V]], object], *, timeout: Timeout = ...) -> None:
         """Wait until `condition(team)` is true: `team.wait_for(lambda team: len(team) >= 3)`.
 
-        It is asked now and whenever a member comes or goes, on the thread that follows them: it must be quick, and
-        use nothing but what it is given.
+        The condition is checked now and whenever a member joins or leaves. It runs on the thread that updates the copy,
+        so it must be quick and use only its argument. An exception from `condition`, or the error that stopped the
+        copy, is raised here.
 
         Args:
-            timeout: in seconds; None, the default: no limit. Raises QueryTimeoutError, what `condition` raises, and why
-                the copy is no longer updated.
+            timeout: Seconds to wait. The default, like None, means no limit.
+
+        Raises:
+            QueryTimeoutError: If the timeout expires.
         """
         self._bridge.wait(self._team.wait_for, condition, timeout=timeout)
 
