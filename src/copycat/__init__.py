@@ -8,7 +8,7 @@ from copycat.util.release import RELEASE
 
 
 def _place_of_resource(name: str) -> str | None:
-    """Return where the resource of this name is, which people look for here first; None for other names."""
+    """Return a hint that names the modules to import the resource class `name` from, or None for other names."""
     places = ("copycat.atomic", "copycat.collections", "copycat.coordination")
     place = module_with(name, places) if name.startswith("Distributed") else None
     return None if place is None else f"{place}, and without await in copycat.blocking"
@@ -64,7 +64,8 @@ else:
         },
         _place_of_resource,
     )
-    if "asyncio" in sys.modules:  # such a program first names `copycat.open` on its loop, which an import would block
+    # Import it now: an asyncio program would first use `copycat.open` on its event loop, which the import would block.
+    if "asyncio" in sys.modules:
         __getattr__("open")
 
 __version__ = RELEASE

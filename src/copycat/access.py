@@ -1,4 +1,4 @@
-"""Users of a cluster, and what they may do: `cc.access`."""
+"""Management of a cluster's users, rights and quotas, available as `cc.access`."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -15,23 +15,31 @@ _EVERY = Right.READ | Right.WRITE | Right.CREATE | Right.LOCK
 
 @dataclass(frozen=True, slots=True)
 class Grants:
-    """The permissions in force: the mode; the rights by user and path, "" for everywhere; the numbers of revoked
-    certificates, and whose they were; whether clients of etcd need a right also while no user has one there.
+    """The permissions that are currently in force in a cluster.
 
-    A number may be revoked for several users. `revoked` has only the latest of them; `revoked_certificates` has every
-    pair of user and number.
+    Attributes:
+        mode: Whether permissions are enforced, only watched, or off.
+        users: Each user's rights, by path. The path "" stands for all paths.
+        revoked: The owner of each revoked certificate, by serial number. If the same number was revoked for several
+            users, this has only the latest.
+        etcd_stays_closed: Whether etcd clients need a right even while no user has a right at the etcd path.
+        revoked_certificates: Every revoked pair of user and serial number.
     """
 
     mode: Mode
     users: dict[str, dict[str, Right]]
     revoked: dict[str, str]
-    etcd_stays_closed: bool = field(default=False, repr=False)  # whose text is that of earlier releases
+    etcd_stays_closed: bool = field(default=False, repr=False)  # the repr matches that of older releases
     revoked_certificates: list[tuple[str, str]] = field(default_factory=list, repr=False, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """An act of administration: its log index, its time, the user and the certificate, and what was done."""
+    """An admin command in the audit log.
+
+    It has the command's log index and time, the caller's name and certificate serial number, and the command's name
+    (`act`) and arguments.
+    """
 
     index: int
     time: datetime
@@ -43,10 +51,11 @@ class Record:
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """Something that a user had no right to. With permissions on it was refused; the latest time is kept.
+    """A call for which a user lacked the required rights. It was refused if permissions were on.
 
     Attributes:
-        attempt: the act of administration, such as "grant red administer"; "" for other calls.
+        time: When such a call was last made.
+        attempt: The attempted admin command, such as "grant red administer", or "" for other calls.
     """
 
     time: datetime
@@ -58,8 +67,13 @@ class Refusal:
 
 @dataclass(frozen=True, slots=True)
 class AccessLog:
-    """The latest thousand acts, oldest first. The refusals are those that the leader knows of, since it was started or
-    the mode was set: the latest thousand, or fewer of a user who has most."""
+    """The audit log of a cluster: recent admin commands and refused calls.
+
+    Attributes:
+        acts: The latest 1,000 admin commands, oldest first.
+        refusals: The latest 1,000 refusals that the leader has seen since it started or the mode was set. If there are
+            more, the user with the most refusals loses entries first.
+    """
 
     acts: list[Record]
     refusals: list[Refusal]
@@ -67,14 +81,14 @@ class AccessLog:
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """A quota, and how much of it is used now.
+    """A quota and its current usage.
 
     Attributes:
-        user: whose it is, "" for all callers without a certificate; None for that of a path.
-        path: None for that of a user.
-        limits: 0 where there is none.
-        used: the same four numbers; 0 where nothing is limited.
-        refusals: how many calls it has refused under the current leader.
+        user: The user whom the quota applies to, "" for all callers without a certificate, or None for a path's quota.
+        path: The path that the quota applies to, or None for a user's quota.
+        limits: The four limits, with 0 for no limit.
+        used: The current usage of each limit, with 0 where there is no limit.
+        refusals: How many calls the quota has refused under the current leader.
     """
 
     user: str | None
@@ -85,7 +99,7 @@ class Usage:
 
 
 class Administered(Protocol):
-    """The client that it goes through."""
+    """The part of a client that `Access` needs in order to send admin commands."""
 
     async def administer(self, act: Act, *arguments: str | int, timeout: float | None) -> Any: ...
 
@@ -93,12 +107,15 @@ class Administered(Protocol):
 class Access:
     """Manages rights and quotas. Members, `user/admin` and users with Right.ADMINISTER may use it, in any mode.
 
-    Users are named by their certificates. Paths are those of the whole cluster, whatever the namespace of the Copycat.
-    A right at "orders" holds at "orders/eu", too, and one at "" everywhere.
+    Users are identified by their certificates. Paths are cluster-wide, regardless of the Copycat's namespace. A right
+    at "orders" also applies at "orders/eu", and a right at "" applies everywhere.
 
-    Every method raises, besides what it documents: PermissionDeniedError; ConfigurationError for invalid arguments, and
-    while not every member knows permissions; NoLeaderError when it was not done in time, saying why; IndeterminateError
-    when the outcome is unknown: then repeat the call.
+    In addition to its documented errors, every method may raise:
+
+    - PermissionDeniedError, if the caller lacks the right.
+    - ConfigurationError, for invalid arguments, or while some member does not support permissions.
+    - NoLeaderError, if the command was not executed in time. The message says why.
+    - IndeterminateError, if the outcome is unknown. Repeat the call in that case.
     """
 
     def __init__(self, client: Administered, timeout: float | None) -> None:
@@ -106,41 +123,52 @@ class Access:
         self._timeout = timeout
 
     async def grant(self, user: str, path: str, rights: Right) -> None:
-        """Give a user rights at a path and all below it, besides those it has: `grant("ann", "orders", Right.READ)`."""
+        """Add to a user's rights at a path and all paths below it: `grant("ann", "orders", Right.READ)`."""
         await self._do(Act.GRANT, user, path, int(rights))
 
     async def revoke(self, user: str, path: str, rights: Right | None = None) -> None:
-        """Take away rights that were granted at exactly this path; None: all of them.
+        """Revoke rights that were granted at exactly this path. If `rights` is None, revoke all of them.
 
-        From now on, calls that needed these rights have no effect. The user's sessions get no more answers, and time
-        out, so its locks pass on only after its programs have noticed. New sessions take their place.
+        From now on, calls that need these rights have no effect. The user's sessions stop getting responses and time
+        out, so the user's locks are released only after its programs have noticed the loss. New sessions then replace
+        the old ones.
         """
         if rights is None:
             granted = (await self.show()).users.get(user.removeprefix(USER_PREFIX), {})
-            rights = granted.get(path.rstrip("/"), _EVERY)  # if there are none, the cluster says so
+            rights = granted.get(path.rstrip("/"), _EVERY)  # if the user has none, the cluster reports that
         await self._do(Act.REVOKE, user, path, int(rights))
 
     async def open_etcd(self) -> None:
-        """Let in all clients of etcd again, after the last right at the path "etcd" was revoked: until then, the port
-        refuses every client. Raises ConfigurationError while any user has a right there."""
+        """Admit all etcd clients again after the last right at the path "etcd" was revoked.
+
+        Until this is called, the etcd port refuses every client.
+
+        Raises:
+            ConfigurationError: While any user has a right at that path.
+        """
         await self._do(Act.OPEN_ETCD)
 
     async def revoke_certificate(self, user: str, serial: str) -> None:
-        """Revoke a certificate, by its number in hexadecimal: it is refused from now on.
-
-        A revocation cannot be undone. Until every member runs 0.10 and the level has risen, revoking the same number
-        for a second user raises ConfigurationError.
+        """Revoke a certificate, so that it is refused from now on. This cannot be undone.
 
         Args:
-            user: whose it is; `member/a` for a member's. Others of the same name stay valid.
+            user: The certificate's owner, such as `member/a` for a member. The owner's other certificates stay valid.
+            serial: The certificate's serial number, in hexadecimal.
+
+        Raises:
+            ConfigurationError: If the same number was revoked for another user, and the cluster has not yet been
+                upgraded to release 0.10 and its feature level.
         """
         await self._do(Act.REVOKE_CERTIFICATE, user, serial)
 
     async def set_mode(self, mode: Mode | str) -> None:
-        """Mode.ON: refuse what was not granted. Mode.WATCH: refuse nothing, and have `log` say what would be.
-        Mode.OFF: everything is allowed.
+        """Set whether permissions are enforced.
 
-        ON waits until every session has an owner, because clients without certificates would lose everything.
+        Mode.ON refuses everything that was not granted. Mode.WATCH refuses nothing, but records in `log` what would be
+        refused. Mode.OFF allows everything.
+
+        Switching to ON waits until every session has an owner, because clients without certificates would lose all
+        access.
         """
         if mode not in list(Mode):
             raise ConfigurationError(f"the mode is one of {', '.join(Mode)}, not {mode!r}")
@@ -156,19 +184,20 @@ class Access:
         sessions: int | None = None,
         commands: int | None = None,
     ) -> None:
-        """Limit how much a user, or what is stored at a path and below it, may take: `set_quota(user="orders",
-        sessions=50, commands=1000)`. It replaces the former quota of the same user or path.
+        """Set the quota of a user or of a path: `set_quota(user="orders", sessions=50, commands=1000)`.
 
-        Without a number there is no limit; without any, the quota is removed.
+        This replaces any previous quota of the same user or path. An omitted number means no limit. If all numbers are
+        omitted, the quota is removed.
 
         Args:
-            user: "" for all callers without a certificate, who share one. Name either this or a path.
-            entries: of all resources at the path together. Beyond it, commands there raise OverloadedError, except
-                those that remove data.
-            size_bytes: of all resources at the path together. Beyond it, commands there raise OverloadedError, except
-                those that remove data.
-            sessions: of the user. Beyond it, `open` raises OverloadedError.
-            commands: a second, on average, of the user or at the path.
+            user: The user to limit, or "" for all callers without a certificate, who share one quota. Give either this
+                or `path`.
+            path: The path to limit, together with all paths below it.
+            entries: The maximum number of entries in all resources at the path. Beyond it, commands there raise
+                OverloadedError, except those that remove data.
+            size_bytes: The maximum size of all resources at the path. It is enforced like `entries`.
+            sessions: The maximum number of the user's sessions. Beyond it, `open` raises OverloadedError.
+            commands: The maximum average number of commands per second, by the user or at the path.
         """
         if (user is None) == (path is None):
             raise ConfigurationError("a quota is that of a user, or that of a path: name one of them")
@@ -181,8 +210,11 @@ class Access:
         await self._do(Act.QUOTA, kind, str(name), *(each or 0 for each in numbers))
 
     async def quotas(self) -> list[Usage]:
-        """All quotas, and how much of each is used. A user who may not administer gets those that can refuse its calls:
-        its own, and those at, above and below the paths where it has a right."""
+        """Return all quotas and their current usage.
+
+        A user without admin rights gets only the quotas that can refuse its calls: its own, and those at, above and
+        below the paths where it has a right.
+        """
         found = await self._do(Act.QUOTAS)
         return [
             Usage(
@@ -197,7 +229,7 @@ class Access:
         ]
 
     async def show(self) -> Grants:
-        """Show the permissions in force now."""
+        """Return the permissions that are currently in force."""
         found = await self._do(Act.SHOW)
         users = {
             name.partition("/")[2]: {path: Right(rights) for path, rights in grants.items()}
@@ -209,10 +241,10 @@ class Access:
         return Grants(Mode(found["mode"]), users, revoked, found.get("etcd_stays_closed", False), certificates)
 
     async def log(self) -> AccessLog:
-        """Read who did what, and what was refused."""
+        """Return the audit log of recent admin commands and refused calls."""
         found = await self._do(Act.LOG)
         acts = [Record(index, _time(at), *who_and_what) for index, at, *who_and_what in found["acts"]]
-        attempts = found.get("attempts") or [""] * len(found["refusals"])  # none from earlier releases
+        attempts = found.get("attempts") or [""] * len(found["refusals"])  # older releases do not send these
         refusals = [
             Refusal(_time(at), name, Right(rights), path, attempt)
             for (at, name, rights, path), attempt in zip(found["refusals"], attempts, strict=True)

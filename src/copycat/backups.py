@@ -1,7 +1,7 @@
-"""The state of a cluster's backups: how often one is wanted, and when the last one succeeded.
+"""Tracks a cluster's backup schedule: how often a backup is expected, and when the last one succeeded.
 
-A program that takes backups, on whatever host, writes that into an ordinary value, so it outlives every leader. The
-members look at it, and report when a backup is missing.
+The program that takes backups, on any host, writes this status to an ordinary replicated value, so it survives leader
+changes. The members read that value, and report a problem when a backup is overdue.
 """
 
 from datetime import datetime
@@ -20,16 +20,19 @@ if TYPE_CHECKING:
 PATH: Final = "copycat/backup"
 
 LATE: Final = 1.25
-"""A backup counts as missing so many intervals after the last: it takes time, and one that fails is tried again."""
+"""The number of backup intervals after which a backup counts as overdue.
+
+The margin allows for the time that a backup takes, and for retries.
+"""
 
 
 class BackupNote(msgspec.Struct, frozen=True, kw_only=True):
-    """The cluster's note of its backups.
+    """The backup status that is stored in the cluster.
 
     Attributes:
-        every_s: seconds from one backup to the next.
-        last: when the last one was begun that succeeded, in ISO 8601; None: there was none.
-        problem: why they fail now; None: they do not.
+        every_s: The interval between backups, in seconds.
+        last: The start time of the last successful backup, in ISO 8601 format, or None if there was none.
+        problem: Why backups are currently failing, or None if they are not.
     """
 
     every_s: float
@@ -38,10 +41,12 @@ class BackupNote(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def why_no_backup(machines: "Machines", now_ms: int) -> str | None:
-    """Say what is wrong with the backups, by the state of this member; None: nothing, or none are wanted.
+    """Return a description of a failing or overdue backup, according to this member's state.
+
+    Return None if the backups are up to date, or none are scheduled.
 
     Args:
-        now_ms: the time, in milliseconds since 1970.
+        now_ms: The current time, in milliseconds since the Unix epoch.
     """
     entry = _ask(machines, CATALOG, GET, PATH)
     if entry is None or entry[1] != value.ValueMachine.type_name:
@@ -52,7 +57,7 @@ def why_no_backup(machines: "Machines", now_ms: int) -> str | None:
     try:
         note = msgspec.convert(decode_value(data), BackupNote)
         last = None if note.last is None else datetime.fromisoformat(note.last).timestamp()
-    except (CopycatError, msgspec.ValidationError, ValueError):  # another program has written there
+    except (CopycatError, msgspec.ValidationError, ValueError):  # another program has written to that path
         return None
     since = f"the last one is of {note.last}" if note.last else "there is none yet"
     if note.problem is not None:

@@ -1,8 +1,8 @@
-"""Every error Copycat raises, in one tree whose branches answer: what may I do now?
+"""All errors that Copycat raises. Each branch of the tree tells the caller what to do next.
 
     CopycatError
     ├── RetryableError            try again; nothing happened
-    │   ├── UnavailableError      the cluster does not answer, whatever the call
+    │   ├── UnavailableError      the cluster does not respond
     │   │   ├── NoLeaderError
     │   │   ├── ConnectError      (also ConnectionError)
     │   │   └── QueryUnansweredError (also QueryTimeoutError)
@@ -14,16 +14,16 @@
     │       ├── NoAnswerError     (also NoLeaderError)
     │       ├── AlreadyHeldError  (also UsageError)
     │       └── QueueEmptyError
-    ├── IndeterminateError        it may or may not have happened; look before repeating
+    ├── IndeterminateError        it may or may not have happened; check before retrying
     │   └── CommandTimeoutError   (also TimeoutError)
-    ├── SessionError              start over: what rested on the session is gone
+    ├── SessionError              start over: the session's locks and ephemeral data are gone
     │   ├── SessionExpiredError
     │   ├── ClosedError
     │   └── LostError
     │       ├── LockLostError
     │       ├── LeadershipLostError
     │       └── MembershipLostError
-    ├── UsageError                fix my code or my configuration
+    ├── UsageError                fix the code or the configuration
     │   ├── ConfigurationError    (also ValueError)
     │   ├── SerializationError    (also TypeError)
     │   │   ├── DecodeError
@@ -34,27 +34,27 @@
     │   │   ├── UnknownResourceError (also LookupError)
     │   │   ├── ResourceTypeError    (also TypeError)
     │   │   └── UnknownResourceTypeError
-    │   ├── PermissionDeniedError I have no right to do this; nothing happened
+    │   ├── PermissionDeniedError the caller lacks the right; nothing happened
     │   ├── NotHeldError
     │   ├── ForkedError
     │   └── ThreadError
     ├── ApplicationError          the state machine raised; the command was applied with that result
-    │   └── NotYetSupportedError  it has no such operation, until every member runs a version that has; nothing happened
-    ├── WatchGapError             changes that I did not see yet are gone: read the map again
-    ├── TransportError            the wire: refused or broken by the peer
-    │   ├── ProtocolError         bytes that are not Copycat's
-    │   └── HandshakeError        another cluster, another incarnation, a removed id
-    │       └── AuthenticationError  no certificate, or one that does not let this process be who it says
-    ├── StorageError              call someone: the disk or its contents
+    │   └── NotYetSupportedError  not every member supports the operation yet; nothing happened
+    ├── WatchGapError             unread changes have been discarded: read the map again
+    ├── TransportError            the peer refused or broke the connection
+    │   ├── ProtocolError         the peer sent invalid data
+    │   └── HandshakeError        wrong cluster, wrong incarnation, or a removed member
+    │       └── AuthenticationError  a certificate is missing, invalid, or for another identity
+    ├── StorageError              the disk or its contents need an operator
     │   ├── CorruptionError
     │   ├── DirectoryInUseError
     │   ├── DirectoryGoneError
     │   ├── ForeignDirectoryError
     │   └── LogError
     └── InvariantError            a bug in Copycat: the member has stopped itself
-        └── DivergenceError       or in a state machine: its state is not that of the other members
+        └── DivergenceError       or a bug in a state machine: its state differs between members
 
-Every error carries `outcome`: whether the operation it speaks of took effect.
+Every error has an `outcome` attribute, which says whether the failed operation took effect.
 
 Source: STYLE.md "Errors".
 """
@@ -64,7 +64,7 @@ from typing import Any, ClassVar
 
 
 class Outcome(enum.Enum):
-    """Whether the operation took effect: the one thing a caller must know before repeating it."""
+    """Whether a failed operation took effect, which determines whether it is safe to retry."""
 
     NOT_APPLIED = "not applied"
     APPLIED = "applied"
@@ -72,7 +72,7 @@ class Outcome(enum.Enum):
 
 
 class CopycatError(Exception):
-    """The base of all errors of Copycat. `outcome` says whether the call took effect."""
+    """The base class of all Copycat errors. `outcome` says whether the call took effect."""
 
     default_outcome: ClassVar[Outcome] = Outcome.NOT_APPLIED
 
@@ -82,19 +82,19 @@ class CopycatError(Exception):
 
 
 class RetryableError(CopycatError):
-    """Nothing happened; the same call may succeed later."""
+    """The call had no effect, and may succeed if it is retried later."""
 
 
 class UnavailableError(RetryableError):
-    """The base of the errors of an outage: the cluster did not answer, whatever the call was."""
+    """The base class of errors that mean that the cluster is unavailable, regardless of the type of call."""
 
 
 class NoLeaderError(UnavailableError):
-    """No leader could be reached; a majority of the members is needed."""
+    """No leader could be reached. A cluster needs a majority of its members to elect one."""
 
 
 class ConnectError(UnavailableError, ConnectionError):
-    """No server answered. `tried` maps each address to why it failed."""
+    """No server responded. `tried` maps each address to the reason why it failed."""
 
     def __init__(self, message: str = "", *, tried: dict[str, str] | None = None) -> None:
         super().__init__(message)
@@ -102,7 +102,7 @@ class ConnectError(UnavailableError, ConnectionError):
 
 
 class QueryTimeoutError(RetryableError, TimeoutError):
-    """Time is up for a query, or for the condition of a `wait_for`. Both are safe to repeat."""
+    """A query or a `wait_for` call timed out. Both are safe to retry."""
 
 
 class QueryUnansweredError(QueryTimeoutError, UnavailableError):
@@ -110,11 +110,11 @@ class QueryUnansweredError(QueryTimeoutError, UnavailableError):
 
 
 class OverloadedError(RetryableError):
-    """Refused without effect, because a limit was reached: calls in flight, space on a disk, or memory."""
+    """The call was refused, without effect, because of a limit on calls in flight, disk space or memory."""
 
 
 class QueueFullError(OverloadedError):
-    """The queue has as many waiting items as `limit` allows. Nothing was put."""
+    """The queue already has as many waiting items as `limit` allows. Nothing was added."""
 
 
 class ConflictError(RetryableError):
@@ -122,29 +122,32 @@ class ConflictError(RetryableError):
 
 
 class LockTimeoutError(RetryableError, TimeoutError):
-    """The lock was not granted in time. The request was withdrawn, so nothing is held for it."""
+    """The lock was not granted in time. The request was withdrawn, so the caller holds nothing."""
 
 
 class NoAnswerError(LockTimeoutError, NoLeaderError):
-    """The cluster did not answer in time, so it is not known whether another process has the lock. The request was
-    withdrawn."""
+    """The cluster did not respond to a lock request in time.
+
+    It is not known whether another process holds the lock. The request was withdrawn.
+    """
 
 
 class QueueEmptyError(LockTimeoutError):
-    """The queue had no item to hand out in time."""
+    """No item became available in the queue before the timeout."""
 
 
 class IndeterminateError(CopycatError):
-    """The command was sent and its outcome cannot be known: read before repeating."""
+    """The command was sent, but its outcome is unknown. Read the current state before you retry it."""
 
     default_outcome = Outcome.UNKNOWN
 
 
 class CommandTimeoutError(IndeterminateError, TimeoutError):
-    """A command got no answer in time. The session keeps sending it, and it takes effect once.
+    """A command got no response in time. The session keeps resending it, and it takes effect only once.
 
-    `operation` is the future of the command itself: `await error.operation` keeps waiting. It is None if the error was
-    sent to another process.
+    Attributes:
+        operation: The future of the command itself, so `await error.operation` keeps waiting. It is None if the error
+            was sent to another process.
     """
 
     def __init__(self, message: str = "", *, operation: Any = None) -> None:
@@ -156,21 +159,26 @@ class CommandTimeoutError(IndeterminateError, TimeoutError):
 
 
 class SessionError(CopycatError):
-    """The session has ended, with everything that depended on it. Unless the Copycat was closed, it begins another by
-    itself."""
+    """The session has ended, and everything that depended on it is gone.
+
+    Unless the Copycat was closed, it starts a new session automatically.
+    """
 
 
 class SessionExpiredError(SessionError):
-    """The cluster ended the session because it heard nothing from it for the session timeout."""
+    """The cluster ended the session because it received nothing from the client within the session timeout."""
 
 
 class ClosedError(SessionError, RuntimeError):
-    """Used before `open()` or after `close()`."""
+    """An object was used before `open()` or after `close()`."""
 
 
 class LostError(SessionError):
-    """The base of errors for something held that may be lost: another process may have it now. `token` is the token
-    with which it was held."""
+    """The base class of errors for a lost lock, leadership or membership, which another process may now hold.
+
+    Attributes:
+        token: The fencing token with which it was held.
+    """
 
     default_outcome = Outcome.UNKNOWN
 
@@ -180,26 +188,27 @@ class LostError(SessionError):
 
 
 class LockLostError(LostError):
-    """The lock was lost. What this process did last may have happened after another process got the lock."""
+    """The lock was lost. This process's last actions may have happened after another process acquired the lock."""
 
 
 class LeadershipLostError(LostError):
-    """The leadership was lost. What this process did last may have happened after another was elected."""
+    """The leadership was lost. This process's last actions may have happened after another process was elected."""
 
 
 class MembershipLostError(LostError):
-    """Another process has joined the group with this name, and replaces this one."""
+    """Another process has joined the group under the same name, and has replaced this process."""
 
 
 class UsageError(CopycatError):
-    """The call or the configuration is wrong; repeating it cannot help."""
+    """The call or the configuration is wrong, so retrying cannot help."""
 
 
 class ConfigurationError(UsageError, ValueError):
     """A setting is missing, out of range, or contradicts another.
 
-    `option` names the argument that is wrong or missing, such as "session_timeout"; it is "" if that is not an option
-    of `copycat.open`, or of a class.
+    Attributes:
+        option: The name of the wrong or missing argument, such as "session_timeout". It is "" if the problem is not an
+            option of `copycat.open` or of a class.
     """
 
     def __init__(self, message: str = "", *, option: str = "", outcome: Outcome | None = None) -> None:
@@ -212,7 +221,7 @@ class SerializationError(UsageError, TypeError):
 
 
 class DecodeError(SerializationError):
-    """Bytes do not decode as the expected type."""
+    """Data cannot be decoded as the expected type."""
 
 
 class RegistrationError(SerializationError):
@@ -220,11 +229,11 @@ class RegistrationError(SerializationError):
 
 
 class SnapshotError(UsageError):
-    """The state of a state machine cannot be put into a snapshot, or not be restored from one."""
+    """A state machine's state cannot be written to a snapshot, or cannot be restored from one."""
 
 
 class TooLargeError(UsageError, ValueError):
-    """A key, value, entry or frame exceeds its limit. `size_bytes` and `limit_bytes` say by how much."""
+    """A key, value, entry or frame is too large. `size_bytes` is its size, and `limit_bytes` is the limit."""
 
     def __init__(
         self, message: str = "", *, size_bytes: int = 0, limit_bytes: int = 0, outcome: Outcome | None = None
@@ -235,7 +244,7 @@ class TooLargeError(UsageError, ValueError):
 
 
 class ResourceError(UsageError):
-    """A path or a resource is not what the caller expects."""
+    """The base class of errors about a missing resource or a wrong resource type."""
 
 
 class UnknownResourceError(ResourceError, LookupError):
@@ -251,36 +260,37 @@ class UnknownResourceTypeError(ResourceError):
 
 
 class PermissionDeniedError(UsageError):
-    """The caller has no right to do this. An administrator of the cluster can grant it. Nothing happened.
+    """The caller lacks the right to do this, so nothing happened. A cluster administrator can grant the right.
 
     It is not a subclass of Python's PermissionError.
     """
 
 
 PERMISSION_DENIED = PermissionDeniedError.__name__
-"""What a result is called that stands for it."""
+"""The error name in an operation's result that stands for `PermissionDeniedError`."""
 
 
 class AlreadyHeldError(UsageError, LockTimeoutError):
-    """A body asked, with a timeout, for a lock that it holds already. Repeating the call cannot help."""
+    """A task or thread requested, with a timeout, a lock that it already holds. Retrying cannot help."""
 
 
 class NotHeldError(UsageError, RuntimeError):
-    """A handle tried to release a lock or a leadership that it does not have."""
+    """A handle tried to release a lock or a leadership that it does not hold."""
 
 
 class ForkedError(UsageError, RuntimeError):
-    """A handle opened in one process was used in its child."""
+    """A handle that was opened in one process was used in a forked child."""
 
 
 class ThreadError(UsageError, RuntimeError):
-    """A handle was used from a thread that is not its event loop's."""
+    """A handle was used from a thread other than the one that runs its event loop."""
 
 
 class ApplicationError(CopycatError):
-    """The state machine raised; every replica recorded this as the command's result.
+    """The state machine raised an exception, which every replica recorded as the command's result.
 
-    `kind` is the class name of the exception raised on the servers.
+    Attributes:
+        kind: The class name of the exception that was raised on the servers.
     """
 
     default_outcome = Outcome.APPLIED
@@ -291,23 +301,24 @@ class ApplicationError(CopycatError):
 
 
 class NotYetSupportedError(ApplicationError):
-    """The cluster does not have this operation yet. Nothing happened.
+    """The cluster does not support this operation yet. Nothing happened.
 
-    Start every member with a release, or a version of the class, that has it.
+    Upgrade every member to a release, or a version of the state machine class, that supports it.
     """
 
     default_outcome = Outcome.NOT_APPLIED
 
 
 UNKNOWN_OPERATION = "UnknownOperation"
-"""The `kind` of such an error."""
+"""The `kind` of a failure that means that the state machine has no such operation."""
 
 
 def application_error(kind: str, message: str, outcome: Outcome | None = None) -> ApplicationError:
-    """Make the error that a caller gets for a result that stands for an exception of this class, with this message.
+    """Return the error to raise in the client for an exception named `kind` that the servers reported.
 
     Args:
-        outcome: None: what the error says by itself. With APPLIED it is the state machine's own, whatever its name.
+        outcome: Whether the operation took effect. None uses the error class's default. With APPLIED, the exception
+            came from the state machine itself, whatever its name.
     """
     if kind != UNKNOWN_OPERATION or outcome is Outcome.APPLIED:
         return ApplicationError(message, kind=kind, outcome=outcome)
@@ -321,8 +332,10 @@ def application_error(kind: str, message: str, outcome: Outcome | None = None) -
 
 
 class WatchGapError(CopycatError):
-    """Changes that were not read yet are gone, because the cluster keeps only the last ones. Start another watch, read
-    everything again in the body of its `async with`, and continue with its changes."""
+    """A watch missed some changes, because the cluster retains only the most recent ones.
+
+    Start a new watch, read the full state again inside its `async with` block, and continue with its changes.
+    """
 
 
 class TransportError(CopycatError, ConnectionError):
@@ -334,13 +347,13 @@ class ProtocolError(TransportError):
 
 
 class HandshakeError(TransportError):
-    """The peer is of another cluster, incarnation or protocol version, or was removed."""
+    """The peer has another cluster id, incarnation or protocol version, or was removed from the cluster."""
 
 
 class AuthenticationError(HandshakeError):
-    """The other side does not accept this one's certificate, or has no valid one itself.
+    """The peer does not accept this process's certificate, or has no valid certificate itself.
 
-    Its message begins with NOT_ALLOWED. Certificates decide: see docs/how-to/secure-a-cluster.md.
+    The message starts with NOT_ALLOWED. See docs/how-to/secure-a-cluster.md.
     """
 
 
@@ -348,12 +361,12 @@ NOT_ALLOWED = "not allowed: "
 
 
 def refusal(text: str) -> HandshakeError:
-    """The error for what a listener answered to a hello that it refuses."""
+    """Return the error for the text with which a server refused a handshake."""
     return AuthenticationError(text) if text.startswith(NOT_ALLOWED) else HandshakeError(text)
 
 
 class StorageError(CopycatError):
-    """The disk, or the data on it, needs an operator."""
+    """There is a problem with the disk or the data on it, which an operator must fix."""
 
 
 class CorruptionError(StorageError):
@@ -365,7 +378,7 @@ class DirectoryInUseError(StorageError):
 
 
 class DirectoryGoneError(StorageError):
-    """The data directory, or what was in it, is no longer where this process opened it."""
+    """The data directory, or its contents, has been moved, replaced or deleted since this process opened it."""
 
 
 class ForeignDirectoryError(StorageError):
@@ -373,23 +386,23 @@ class ForeignDirectoryError(StorageError):
 
 
 class LogError(StorageError):
-    """The log was used against its contract, such as an append out of order."""
+    """The log was used incorrectly, for example by appending an entry out of order."""
 
 
 class InvariantError(CopycatError):
-    """Something on which the code relies is not true; the member stops."""
+    """An internal invariant was violated, so the member stops."""
 
     default_outcome = Outcome.UNKNOWN
 
 
 class DivergenceError(InvariantError):
-    """Members that applied the same log hold different states; this one has stopped itself.
+    """Members that applied the same log have different states, so this member has stopped itself.
 
     Args:
-        index: where in the log.
-        differences: by name of the resource, the hash of this member's state and that of the majority's, "" for one
-            that has no such resource; empty when no majority agrees.
-        dump: the file with this member's state, or "".
+        index: The log index at which the states differ.
+        differences: For each resource name, the hash of this member's state and the hash of the majority's state. A
+            hash is "" if that side has no such resource. The dict is empty if no majority agrees.
+        dump: The path of the file with this member's state, or "" if there is none.
     """
 
     def __init__(
@@ -407,9 +420,10 @@ class DivergenceError(InvariantError):
 
 
 def check(condition: object, message: str, *details: object) -> None:
-    """Raise InvariantError unless `condition` holds. Unlike `assert` it survives `python -O`.
+    """Raise InvariantError unless `condition` is true. Unlike `assert`, this also works under `python -O`.
 
-    `details` are formatted only on failure. For truths about our own code, never for input.
+    Use it for internal invariants, never to validate input. `details` are formatted only on failure.
+
     Source: reliability §5 (54).
     """
     if not condition:
@@ -417,6 +431,5 @@ def check(condition: object, message: str, *details: object) -> None:
 
 
 def broken(message: str, *details: object) -> InvariantError:
-    """Make the error that `check` raises; for the few checks that every turn makes, where even a call that finds
-    nothing costs."""
+    """Return the error that `check` would raise. This is for hot paths, where even calling `check` is too slow."""
     return InvariantError(" ".join([message, *map(repr, details)]))

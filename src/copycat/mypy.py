@@ -1,10 +1,13 @@
-"""Plugin for mypy, which knows the handles of state machines of one's own. In mypy's configuration:
+"""A mypy plugin that checks the use of handles on custom state machines.
+
+Enable it in mypy's configuration:
 
     [tool.mypy]
     plugins = ["copycat.mypy"]
 
-`await cc.create("bank", Bank)` is typed as a Bank, because it has the operations of Bank. But its state is on the
-members: with this plugin `bank.accounts` is an error, as it is when the program runs, and so are plain methods.
+The result of `await cc.create("bank", Bank)` is typed as a Bank, because it has the operations of Bank. However, the
+state exists only on the members. With this plugin, `bank.accounts` is an error, as it is at run time, and so is calling
+a method that is not an operation.
 """
 
 from collections.abc import Callable
@@ -20,18 +23,18 @@ RESOURCE = "copycat.resource.resource.Resource"
 EVENTS = "copycat.resource.event_stream.EventStream"
 
 OF_BOTH = frozenset({"with_consistency", "with_guard", "with_timeout"})
-"""What StateMachine says of its handles."""
+"""The handle methods that `StateMachine` itself declares, so the plugin does not check them."""
 
 
 class HandlePlugin(Plugin):
-    """Marks what `create` returns, and looks at what is asked of it."""
+    """Marks the results of `create` and `get` as handles, and reports access to members that handles lack."""
 
     def get_method_hook(self, fullname: str) -> Callable[[MethodContext], Type] | None:
-        """Marks a handle."""
+        """Return a hook that marks the result of `Copycat.create` or `Copycat.get` as a handle."""
         return self._mark if fullname in CREATORS else None
 
     def get_attribute_hook(self, fullname: str) -> Callable[[AttributeContext], Type] | None:
-        """Refuses the state."""
+        """Return a hook that reports access to a state machine's state through a handle."""
         owner, node = self._machine_and_member(fullname)
         if owner is None or not isinstance(node, Var):
             return None
@@ -45,7 +48,10 @@ class HandlePlugin(Plugin):
         return check
 
     def get_method_signature_hook(self, fullname: str) -> Callable[[MethodSigContext], FunctionLike] | None:
-        """Refuses methods that are no operations; those of all handles are what Resource says."""
+        """Return a hook that reports calls, through a handle, of methods that are not operations.
+
+        Methods that all handles have get their signature from `Resource`.
+        """
         owner, node = self._machine_and_member(fullname)
         if owner is None or not isinstance(node, FuncDef) or node.name in OF_BOTH:
             return None
@@ -63,7 +69,7 @@ class HandlePlugin(Plugin):
         return check
 
     def _machine_and_member(self, fullname: str) -> tuple[TypeInfo | None, SymbolNode | None]:
-        """Find the member of this name, if it belongs to a state machine."""
+        """Return the state machine class and the member that `fullname` refers to, or two Nones for other names."""
         owner, _, name = fullname.rpartition(".")
         found = self.lookup_fully_qualified(owner)
         kind = found.node if found is not None else None
@@ -93,5 +99,5 @@ def _has_base(kind: Type, base: str) -> bool:
 
 
 def plugin(_version: str) -> type[Plugin]:
-    """Return the plugin that mypy asks for."""
+    """Return the plugin class. This is the entry point that mypy calls."""
     return HandlePlugin

@@ -1,5 +1,7 @@
-"""The state machines that every server can run, and such a server. It stands without what only programs need, for the
-keeper."""
+"""The built-in resources that every server supports, and a factory for such a server.
+
+The keeper process uses this module, so it does not import the code that only client programs need.
+"""
 
 from collections.abc import Iterable
 from typing import Any
@@ -20,11 +22,15 @@ from copycat.resource.manager import ResourceManager
 from copycat.resource.resource import Resource
 
 SHIPPED: tuple[type[Resource], ...] = (*resources_in(atomic, collections, coordination), EtcdStore)
-"""The resources every server allows."""
+"""The built-in resource classes, which every server allows."""
 
 
 def machines_for(resources: Iterable[Any] = ()) -> MakeMachines:
-    """Make the machines for a server of the shipped resources and these. Raises ConfigurationError."""
+    """Return a factory for a server's state machines, which allows the built-in resources and `resources`.
+
+    Raises:
+        ConfigurationError: If `resources` is invalid.
+    """
     allowed = machines_of([*SHIPPED, *resources])
 
     def machines(context: ReplicaContext, codec: ValueCodec) -> Machines:
@@ -40,9 +46,10 @@ def make_server(
     resources: Iterable[Any] = (),
     **options: Any,
 ) -> RaftServer:
-    """A server of resources: the shipped ones and `resources`; options are those of RaftServer.
+    """Create a server that hosts the built-in resources and `resources`. `options` are passed to RaftServer.
 
-    Raises ConfigurationError.
+    Raises:
+        ConfigurationError: If the members, resources or options are invalid.
     """
     server = RaftServer(member, members, machines=machines_for(resources), **options)
     server.health.checks["no_backup"] = _no_backup
@@ -50,5 +57,8 @@ def make_server(
 
 
 def _no_backup(health: HealthChecks, driver: Driver) -> str | None:
-    """Every member reports these: if only the leader did, a change of leader would look like a new backup."""
+    """Return a description of a failing or overdue backup, or None.
+
+    Every member runs this health check. If only the leader did, a leader change would look like a new backup.
+    """
     return why_no_backup(driver.executor.machines, health.now_ms())
