@@ -1,3 +1,4 @@
-"""Applies committed entries: sessions, exactly-once execution, log time, timers, and the users' state machines.
-Pure.
+"""Applies committed log entries: sessions, exactly-once execution, log time, timers and user state machines.
+
+This package is deterministic and does no I/O.
 """

@@ -1,16 +1,18 @@
-"""Users and what they may do, as part of the replicated state.
+"""Users, permissions and quotas, as part of the replicated state.
 
-Every decision follows from this state. So every member, every replay and every restored cluster decides alike, at one
-index. Only acts in the log change the state. Before the first act nothing is stored, and every user may do everything.
+Every access decision is a function of this state, so every member, replay and restored cluster makes the same decision
+at the same log index. Only admin commands in the log change the state. Before the first admin command, nothing is
+stored and every user may do everything.
 
-**Sessions belong to users** from the first act on. The leader logs the user after each registration, and that of older
-sessions before that act, or with their next keep-alive.
+**Sessions have owners** from the first admin command on. The leader logs the owner after each registration. It logs the
+owners of older sessions before that first command, or with their next keep-alive.
 
-**A user who loses a right** loses it at that index: from there on, no operation without it has an effect. But a lock
-must not pass on while the user's program still works under it. So the user's sessions are *left*: no leader answers
-them any more, and they expire as if their clients were cut off, which the clients notice first. Turning permissions on
-leaves no session of a user who has any right, because giving things back needs none. A session that an administrator
-ends is left, too.
+**A user loses a right** at the index of the revocation: no later operation that needs the right has any effect.
+However, a lock must not pass to another client while the user's program is still working under it. The user's sessions
+are therefore *evicted* rather than ended: no leader responds to them any more, so they expire as if their clients were
+partitioned, and the clients notice this before the cluster does. A session that an administrator ends is evicted in the
+same way. Turning permissions on evicts no session of a user who has any right, because releasing something requires no
+right.
 
 Source: protocol §5.10; docs/topics/security.md.
 """
@@ -53,16 +55,16 @@ from copycat.raft.protocol.rights import (
 from copycat.raft.protocol.state_machine import Derived, StateMachine
 
 Kind = tuple[int, int, int]
-"""Of an operation: target, handle and id."""
+"""The (target, handle, operation id) prefix of an operation, by which permission checks are cached."""
 
 KINDS_MAX: Final = 4096
-"""So many kinds are remembered: a client may have any number of handles."""
+"""The maximum number of cached permission checks per user. A client may have any number of handles."""
 
 _AT_PATHS: Final = int(~Right.METRICS)
 
 
 class Target(Protocol):
-    """The target of an operation, as far as permissions ask the state machine about it."""
+    """The attributes of a state machine that permission checks need: its path, and the rights for each operation."""
 
     path: str
 
@@ -71,18 +73,17 @@ class Target(Protocol):
 
 
 class UserRights(Struct, eq=False):
-    """The rights of one user, in force now.
+    """The current rights of one user, with a cache of the operations that they have allowed.
 
-    Every batch lists the targets, handles and ids of its operations. If all of them were allowed before, there is
-    nothing more to check. What is remembered here is not part of the state: it follows from the grants, and is dropped
-    when they change.
+    A batch needs no further checks if the target, handle and id of each of its operations are in the cache. The cache
+    is not replicated state: it is derived from the grants, and is dropped when they change.
 
     Attributes:
-        grants: by path.
-        targets: what operations may be on.
-        note: called with the user's name, and the rights and the path that were lacking.
-        refuses: False where it is only noted what would be refused.
-        allowed: kinds that `allow` has allowed.
+        grants: The granted rights, by path.
+        targets: The state machines that operations can address, by target id.
+        record_refusal: Called with the user's name, the required rights and the path when a check fails.
+        is_enforced: False in WATCH mode, in which failed checks are recorded but not refused.
+        allowed: The cache of operation keys that `allows_all` has accepted.
     """
 
     name: str
@@ -93,7 +94,10 @@ class UserRights(Struct, eq=False):
     allowed: set[Kind] = set()
 
     def at(self, path: str) -> int:
-        """All rights that hold at the path. That to read metrics holds at none: it must not show what is there."""
+        """Return the rights that apply at `path`, including those granted at its ancestors.
+
+        METRICS is never included, because it must not reveal which resources exist.
+        """
         grants = self.grants
         found = grants.get("", 0) | grants.get(path, 0)
         end = path.find("/")
@@ -103,26 +107,33 @@ class UserRights(Struct, eq=False):
         return found & _AT_PATHS
 
     def may(self, needed: int, path: str) -> bool:
-        """Whether all these rights hold at the path. Where none is refused it is noted, and so."""
+        """Return whether the user may do something that requires the rights `needed` at `path`.
+
+        A missing right is recorded as a refusal. If rights are not enforced, the result is True even so.
+        """
         if needed & ~self.at(path) == 0:
             return True
         self.note(self.name, needed, path)
         return not self.refuses
 
     def has(self, needed: int, path: str) -> bool:
-        """The same where the answer is another for who lacks them, and nothing is refused: it is not noted."""
+        """Return whether the user has the rights `needed` at `path`, or rights are not enforced.
+
+        Unlike `authorize`, this records no refusal. Use it where a missing right changes a response but refuses
+        nothing.
+        """
         return not self.refuses or needed & ~self.at(path) == 0
 
     def sees(self, path: str) -> bool:
-        """Whether what is at the path is there at all for this user."""
+        """Return whether the resource at `path` is visible to this user, which requires any right at that path."""
         return not self.refuses or self.at(path) != 0
 
     def may_read_metrics(self) -> bool:
-        """Whether this user may read what a member counts. Noted as with `may`."""
+        """Return whether this user may read a member's metrics. A missing right is recorded as a refusal."""
         return bool(self.grants.get("", 0) & (Right.METRICS | Right.ADMINISTER)) or self.may(Right.METRICS, "")
 
     def sees_quota(self, team: str) -> bool:
-        """Whether this user may know a quota and its use: all that can refuse a call of this user."""
+        """Return whether this user may see a quota and its usage, as it may for any quota that can limit its calls."""
         kind, _, place = team.partition("/")
         if self.has(Right.ADMINISTER, ""):
             return True
@@ -132,7 +143,11 @@ class UserRights(Struct, eq=False):
         return self.sees(place) or any(path.startswith(below) and self.sees(path) for path in self.grants)
 
     def allow(self, kinds: Iterable[Kind]) -> bool:
-        """Whether operations of all these kinds may run. What has no target yet may not: it is asked when it runs."""
+        """Return whether the user may run operations with all of the given keys, and cache the allowed keys.
+
+        The result is False if a target does not exist yet. The caller then checks each operation just before running
+        it.
+        """
         for kind in kinds:
             target = self.targets.get(kind[0])
             if target is None or not self.may(target.needs.get(kind[2], Right.WRITE), target.path):
@@ -143,34 +158,38 @@ class UserRights(Struct, eq=False):
         return True
 
     def refusal(self, operation: list[Any]) -> OperationFailure | None:
-        """Return why this operation may not run now; None if it may. What a user has no right to is not there."""
+        """Return the failure with which `operation` is refused, or None if the user may run it.
+
+        If the user has no right at all to the resource, the failure says that the resource does not exist.
+        """
         target = self.targets.get(operation[0])
         if target is None:
             return None
         needed = target.needs.get(operation[2], Right.WRITE)
         if self.may(needed, target.path):
             return None
-        is_seen = self.at(target.path) != 0 or not target.path  # a single state machine is known to be there
+        # A server's single state machine has no path, and its existence is no secret.
+        is_seen = self.at(target.path) != 0 or not target.path
         return self.denied(needed, target.path) if is_seen else nothing_at(operation[0])
 
     def denied(self, needed: int, path: str) -> OperationFailure:
-        """The result of what was not allowed."""
+        """Return the permission-denied result for an operation that requires the rights `needed` at `path`."""
         return OperationFailure(PERMISSION_DENIED, why_denied(self.name, needed, path), Outcome.NOT_APPLIED)
 
 
 def why_denied(name: str, needed: int, path: str) -> str:
-    """Explain what was refused, and who can grant it."""
+    """Return the error message for a user who lacks the rights `needed` at `path`."""
     who = name or "a caller without a certificate"
     what = names_of(needed)
     return f"{who} has no right to {what} {place_of(path)}: an administrator gives it with `copycat grant`"
 
 
 ABSENT: Final = UnknownResourceError.__name__
-"""What the result is called of an operation on a resource that is not there, or not for this user."""
+"""The failure kind for an operation on a resource that does not exist or is hidden from the user."""
 
 
 def nothing_at(target: int) -> OperationFailure:
-    """The result of an operation whose target is not there, or not for this user."""
+    """Return the failure for an operation whose target resource does not exist or is hidden from the user."""
     message = f"there is no resource {target}: it was deleted, or never was"
     return OperationFailure(ABSENT, message, Outcome.NOT_APPLIED)
 
@@ -179,10 +198,10 @@ REFUSALS_MAX: Final = 1000
 
 
 class LackedRight(NamedTuple):
-    """The user, the missing rights, and the path.
+    """A refusal for lack of a right: the user's name, the required rights and the path.
 
     Attributes:
-        attempt: the act of administration, in words; "" for calls.
+        attempt: The text of the refused admin command, or "" for an ordinary operation.
     """
 
     name: str
@@ -192,14 +211,16 @@ class LackedRight(NamedTuple):
 
 
 class Refusals(Derived):
-    """The refusals, or what would have been refused, by latest time: for administrators, and no part of the state.
+    """A bounded record of the latest permission refusals, for administrators to inspect.
 
-    Each member has its own, because it answers queries, too.
+    It includes the calls that would have been refused in WATCH mode. It is not replicated state: each member has its
+    own record, because it also serves queries.
 
-    Of too many, the user with most of them loses the oldest. So no user hides what others tried.
+    When the record is full, the oldest entry of the user with the most entries is dropped, so that no user can flush
+    out the attempts of others.
 
     Attributes:
-        noted: how many there were, also repeated ones.
+        total_count: The number of refusals ever recorded, including repeats.
     """
 
     def __init__(self) -> None:
@@ -208,7 +229,7 @@ class Refusals(Derived):
         self.noted = 0
 
     def note(self, refusal: LackedRight, now_ms: int) -> None:
-        """Note that it happened now, perhaps again."""
+        """Record that `refusal` occurred at `now_ms`, replacing any earlier occurrence of the same refusal."""
         self.noted += 1
         of_user = self._by_name.setdefault(refusal.name, {})
         self._count += of_user.pop(refusal, None) is None
@@ -219,12 +240,12 @@ class Refusals(Derived):
             self._count -= 1
 
     def latest(self) -> list[tuple[int, LackedRight]]:
-        """The time of each, in order."""
+        """Return each distinct refusal with the time of its latest occurrence, oldest first."""
         found = [(time, refusal) for of_user in self._by_name.values() for refusal, time in of_user.items()]
         return sorted(found, key=itemgetter(0))
 
     def clear(self) -> None:
-        """Forget all."""
+        """Remove all recorded refusals."""
         self._by_name.clear()
         self._count = 0
 
@@ -233,67 +254,73 @@ ATTEMPT_LENGTH_MAX: Final = 200
 
 
 def attempt(caller: Caller, act: str, arguments: object) -> LackedRight:
-    """Describe what a caller may not do, whatever the arguments are, as it is noted."""
+    """Build the refusal record for an admin command that `caller` may not run. `arguments` may be malformed."""
     plain = [each for each in arguments if isinstance(each, str | int)] if isinstance(arguments, list | tuple) else []
     needed = Right.BACKUP if act == Act.BACKUP else Right.ADMINISTER
     return LackedRight(caller.name, int(needed), "", in_words(act, plain)[:ATTEMPT_LENGTH_MAX])
 
 
 ACCESS: Final = -5
-"""Its target in snapshots and state checks, where it is last. No operation reaches it."""
+"""The target id of the access state machine, which comes last in snapshots and state checks.
+
+Client operations cannot address it.
+"""
 
 OWN: Final = "own"
-"""The act by which a leader logs whose a session is."""
+"""The internal admin command with which the leader records the owner of a session in the log."""
 
 FREE_WHILE_OFF: Final = frozenset({Act.MEMBERS, Act.BACKUP, Act.END_SESSION, Act.QUOTA, Act.QUOTAS})
-"""Acts that every caller may do until permissions are on."""
+"""The admin commands that any caller may run until permissions are turned on."""
 
 ONLY_SHOWING: Final = frozenset({Act.SHOW, Act.LOG, Act.QUOTAS})
-"""Acts that change nothing."""
+"""The admin commands that change no state."""
 
 CHANGING_RULES: Final = frozenset({Act.GRANT, Act.REVOKE, Act.REVOKE_CERTIFICATE, Act.MODE, Act.OPEN_ETCD})
-"""Acts that change who may do what."""
+"""The admin commands that change permissions."""
 
 ACTS_MAX: Final = 1000
 
-_PART_COUNT: Final = 500  # sessions in a part of a snapshot
+_PART_COUNT: Final = 500
 
 
 class KnownRights(dict[str, UserRights], Derived):
-    """By name, as they follow from mode and grants."""
+    """A cache of each user's `UserRights` by user name, derived from the permission mode and the grants."""
 
 
 class AccessMachine(StateMachine, name="copycat.access"):
-    """Users, permissions, and whose each session is.
+    """The state machine that stores users' permissions, quotas, and the owner of each session.
 
     Args:
-        now_ms: the wall clock of the log.
-        has: whether a level of Copycat's own is in force.
+        now_ms: Returns the wall-clock time recorded in the log.
+        has_level: Returns whether a feature level is active.
     """
 
-    targets: Mapping[int, Target]  # the state machines that operations are for; set by the executor
+    targets: Mapping[int, Target]  # the state machines that operations can address; set by the executor
 
     def __init__(self, sessions: Sessions, now_ms: Callable[[], int], has: Callable[[Level], bool]) -> None:
         self._sessions = sessions
         self._has = has
         self._now_ms = now_ms
-        self.is_used = False  # whether there was any act: until then this is no part of the state
+        # Until the first admin command, this state machine is omitted from the replicated state.
+        self.is_used = False
         self.mode = Mode.OFF.value
-        self.grants: dict[str, dict[str, int]] = {}  # by user and path; replaced, never changed
-        self.revoked: dict[str, str] = {}  # by number of the certificate, whose it was
-        self.revoked_earlier: dict[str, list[str]] = {}  # by number, the other users for whom it is revoked
+        self.grants: dict[str, dict[str, int]] = {}  # by user and path; replaced, never mutated
+        self.revoked: dict[str, str] = {}  # user name by certificate serial number
+        self.revoked_earlier: dict[str, list[str]] = {}  # further users for whom a serial number is revoked
         self.owners: dict[int, Caller] = {}  # by session
-        self.left: set[int] = set()  # sessions that no leader answers any more
-        self.etcd_stays_closed = False  # to callers without a right there, although no user has one
-        self.quotas: dict[str, Quota] = {}  # by `rights.team_of`; replaced, never changed
-        self.acts: list[list[Any]] = []  # the latest: index, time, who, certificate, act, arguments
+        self.left: set[int] = set()  # sessions to which no leader responds any more
+        # Whether etcd clients need a right even though no user has one at the etcd path.
+        self.etcd_stays_closed = False
+        self.quotas: dict[str, Quota] = {}  # by `rights.quota_key`; replaced, never mutated
+        # The latest admin commands, each as [index, time, user, serial number, command, arguments].
+        self.acts: list[list[Any]] = []
         self.refusals = Refusals()
         self._known = KnownRights()
 
-    # -- who may what ------------------------------------------------------------------------------------------------
+    # -- permission checks ---------------------------------------------------------------------------------------------
 
     def rights_of(self, caller: Caller) -> UserRights | None:
-        """Return what the caller may do; None: everything."""
+        """Return the caller's rights, or None if the caller is unrestricted."""
         if not self.is_used:
             return None
         if self.is_revoked(caller):
@@ -308,7 +335,7 @@ class AccessMachine(StateMachine, name="copycat.access"):
         return known
 
     def is_revoked(self, caller: Caller) -> bool:
-        """Whether the caller's certificate was revoked."""
+        """Return whether the caller's certificate has been revoked."""
         return caller.serial in self.revoked and caller.name in self.revoked_for(caller.serial)
 
     def revoked_for(self, serial: str) -> list[str]:
@@ -317,26 +344,26 @@ class AccessMachine(StateMachine, name="copycat.access"):
 
     @property
     def rules_index(self) -> int:
-        """A log index at or after the last change of the mode, the grants or the revocations; 0 if there was none."""
-        oldest = self.acts[0][0] if len(self.acts) >= ACTS_MAX else 0  # older acts are forgotten
+        """A log index at or after the last change to the mode, grants or revocations, or 0 if there was no change."""
+        oldest = self.acts[0][0] if len(self.acts) >= ACTS_MAX else 0  # older commands were dropped
         return next((act[0] for act in reversed(self.acts) if act[4] in CHANGING_RULES), oldest)
 
     def administers(self, caller: Caller) -> bool:
-        """Whether the caller may change users and rights, whatever the mode."""
+        """Return whether the caller may manage users and rights, regardless of the permission mode."""
         return self._holds(caller, Right.ADMINISTER)
 
     def _holds(self, caller: Caller, right: Right) -> bool:
-        """Whether the caller has this right for the whole cluster, whatever the mode."""
+        """Return whether the caller has `right` for the whole cluster, regardless of the permission mode."""
         granted = self.grants.get(caller.name, {}).get("", 0)
         return not self.is_revoked(caller) and (is_almighty(caller.name) or bool(granted & right))
 
     @property
     def is_etcd_closed(self) -> bool:
-        """Whether clients of etcd need a right at their keys: from the first grant there, until `_open_etcd`."""
+        """Whether etcd clients need a right to their keys, as they do from the first grant there until `_open_etcd`."""
         return self.etcd_stays_closed or any(ETCD_PATH in granted for granted in self.grants.values())
 
     def is_owner(self, session_id: int, caller: Caller) -> bool:
-        """Whether the session is the caller's, or has no owner yet."""
+        """Return whether the session belongs to the caller, or has no owner yet."""
         owner = self.owners.get(session_id)
         return owner is None or owner.name == caller.name
 
@@ -344,14 +371,18 @@ class AccessMachine(StateMachine, name="copycat.access"):
         self.refusals.note(LackedRight(name if name != USER_PREFIX else "", needed, path), self._now_ms())
 
     def renew(self) -> None:
-        """Update the rights of each session: mode, grants, or what operations need have changed."""
+        """Recompute the rights of all sessions, after the mode, the grants or the required rights have changed."""
         self._known.clear()
         if self.is_used:
             for session in self._sessions:
                 self.admit(session)
 
     def admit(self, session: ServerSession) -> None:
-        """Give the session the rights of its owner. For one without an owner, refusals are not noted."""
+        """Set a session's user and rights from its owner.
+
+        A session without an owner is unrestricted unless permissions are on, so no refusals are recorded for it in
+        WATCH mode.
+        """
         owner = self.owners.get(session.id, UNKNOWN_CALLER)
         session.user = owner.name
         session.rights = self.rights_of(owner) if owner.name or self.mode == Mode.ON else None
@@ -359,19 +390,22 @@ class AccessMachine(StateMachine, name="copycat.access"):
     # -- sessions ----------------------------------------------------------------------------------------------------
 
     def own(self, session: ServerSession, caller: Caller) -> None:
-        """The session is the caller's, if it has no owner yet; or its owner has another certificate now."""
+        """Record `caller` as the owner of an unowned session, or update the certificate of the existing owner."""
         if self.is_owner(session.id, caller):
             self.is_used = True
             self.owners[session.id] = caller
             self.admit(session)
 
     def ended(self, session_id: int) -> None:
-        """The session is over."""
+        """Remove the records of a session that has ended."""
         self.owners.pop(session_id, None)
         self.left.discard(session_id)
 
     def whys_left(self) -> Callable[[int], str]:
-        """Make a function that says why a session is left, for its client. Good until the next act."""
+        """Return a function that maps the id of an evicted session to the reason to report to its client.
+
+        The function is valid until the next admin command.
+        """
         enders = {act[5][0]: act[2] for act in self.acts if act[4] == Act.END_SESSION and act[5]}
 
         def why(session_id: int) -> str:
@@ -385,26 +419,31 @@ class AccessMachine(StateMachine, name="copycat.access"):
         return why
 
     def _leave(self, is_meant: Callable[[Caller], bool]) -> None:
-        """Stop answering the sessions of these callers."""
+        """Evict the sessions whose owner satisfies `matches`, so that leaders stop responding to them."""
         self.left.update(session_id for session_id, owner in self.owners.items() if is_meant(owner))
 
-    # -- acts --------------------------------------------------------------------------------------------------------
+    # -- admin commands ------------------------------------------------------------------------------------------------
 
     def act(self, index: int, act: str, caller: Caller, arguments: list[Any]) -> tuple[OperationFailure | None, Any]:
-        """Do the act, if the caller may. Returns why not, or the answer: the same on every member, whatever the
-        arguments are.
+        """Run an admin command if the caller is authorized.
+
+        The outcome is the same on every member, even for malformed arguments.
+
+        Returns:
+            `(failure, None)` if the command was refused or is invalid, otherwise `(None, result)`.
         """
         if refusal := self._refusal(act, caller, arguments):
             return refusal, None
         was_used, self.is_used = self.is_used, self.is_used or act not in ONLY_SHOWING
         try:
             found = ACTS[act](self, *arguments)
-        except (ConfigurationError, TypeError) as error:  # TypeError: for other arguments than it takes
+        except (ConfigurationError, TypeError) as error:  # TypeError means the wrong number of arguments
             self.is_used = was_used
             return OperationFailure(type(error).__name__, str(error), Outcome.NOT_APPLIED), None
         if act not in ONLY_SHOWING:
             record = [index, self._now_ms(), *caller, act, arguments]
-            if not self.acts or self.acts[-1][2:] != record[2:]:  # a server that joins asks again and again
+            # Skip consecutive duplicates, because a joining server repeats its request.
+            if not self.acts or self.acts[-1][2:] != record[2:]:
                 self.acts = [*self.acts[1 - ACTS_MAX :], record]
         return None, found
 
@@ -422,7 +461,11 @@ class AccessMachine(StateMachine, name="copycat.access"):
         return OperationFailure(PERMISSION_DENIED, message, Outcome.NOT_APPLIED)
 
     def _checked(self, user: str, path: str, rights: int) -> tuple[str, str, int]:
-        """The name, path and rights of a grant. Raises ConfigurationError."""
+        """Validate a grant, and return its normalized user name, path and rights.
+
+        Raises:
+            ConfigurationError: If the grant is invalid.
+        """
         name = _checked_name(user)
         if not name.startswith(USER_PREFIX) or is_almighty(name):
             raise ConfigurationError(f"{name} may do everything: rights are for other users")
@@ -443,7 +486,7 @@ class AccessMachine(StateMachine, name="copycat.access"):
         self.renew()
 
     def _revoke(self, user: str, path: str, rights: int) -> None:
-        """Take rights away at this path; those that hold from above stay."""
+        """Revoke the rights granted at exactly `path`. Rights inherited from an ancestor path are unaffected."""
         name, path, rights = self._checked(user, path, rights)
         before = self.grants.get(name, {})
         if not before.get(path, 0) & rights:
@@ -459,7 +502,7 @@ class AccessMachine(StateMachine, name="copycat.access"):
         self.renew()
 
     def _open_etcd(self) -> None:
-        """Let in clients of etcd without a right, as before the first grant at their keys."""
+        """Admit etcd clients without any right again, as before the first grant on the etcd path."""
         if users := [name for name, granted in self.grants.items() if ETCD_PATH in granted]:
             raise ConfigurationError(f"{', '.join(users)} still has rights {place_of(ETCD_PATH)}: revoke them first")
         self.etcd_stays_closed = False
@@ -490,17 +533,19 @@ class AccessMachine(StateMachine, name="copycat.access"):
         self.renew()
 
     def _end_session(self, session_id: int) -> None:
-        """Stop answering the session, so that it expires: what it holds is free once its client has noticed.
+        """Evict a session so that it expires, which releases its locks only after its client has noticed.
 
-        A session that is over is no error: an administrator who got no answer asks again."""
+        A session that has already ended is not an error, because an administrator who got no response will retry.
+        """
         if type(session_id) is not int:
             raise ConfigurationError(f"a session has a number, not {session_id!r:.50}")
         if self._sessions.get(session_id) is not None:
-            self.owners.setdefault(session_id, UNKNOWN_CALLER)  # snapshots tell of sessions with their owners
+            # Snapshots store the eviction flag with the session's owner, so the session needs an owner entry.
+            self.owners.setdefault(session_id, UNKNOWN_CALLER)
             self.left.add(session_id)
 
     def _set_quota(self, kind: str, name: str, *numbers: int) -> None:
-        """Limit a user or a path, or with zeros alone no longer."""
+        """Set the quota of a user or a path, or remove the quota if all limits are zero."""
         quota = checked_quota(kind, name, numbers)
         if kind == OF_PATH:
             name = _checked_path(name)
@@ -525,18 +570,21 @@ class AccessMachine(StateMachine, name="copycat.access"):
         return {"mode": self.mode, "acts": self.acts}
 
     def _take_note(self, *_arguments: Any) -> None:
-        """Others do it, when this is in the log."""
+        """Do nothing: the command is logged only for auditing, and the server performs it once it is in the log."""
 
     def open_to_all(self) -> None:
-        """Turn permissions off in a state that a new cluster begins with. What was granted and revoked stays."""
+        """Turn permissions off in the initial state of a new cluster, leaving grants and revocations in place."""
         self.mode = Mode.OFF.value
         self.renew()
 
     # -- snapshots ---------------------------------------------------------------------------------------------------
 
     def snapshot(self) -> Iterator[Any]:
-        """Mode, grants, revoked certificates, acts, quotas, whether etcd stays closed, and earlier revocations of the
-        same numbers: the last three only as far as needed; then rows of sessions: id, whose, certificate, whether left.
+        """Return a header part followed by parts that list the owners of sessions.
+
+        The header holds the mode, grants, revoked certificates and admin command history. The quotas, the etcd flag and
+        the earlier revocations follow, but trailing empty values are omitted. Each session has four fields: its id, its
+        owner, the certificate's serial number, and whether it is evicted.
         """
         owners = self.owners.copy()
         left = self.left.copy()
@@ -549,7 +597,7 @@ class AccessMachine(StateMachine, name="copycat.access"):
         return chain([[self.mode, self.grants, self.revoked, self.acts, *later]], parts)
 
     def restore(self, parts: Iterable[Any]) -> None:
-        """Sessions are there already."""
+        """Load the state from the parts that `snapshot` returned. The sessions must already be restored."""
         rows = iter(parts)
         self.mode, self.grants, self.revoked, self.acts, *later = next(rows)
         self.quotas = {team: Quota(*numbers) for team, numbers in later[0].items()} if later else {}
@@ -566,7 +614,7 @@ class AccessMachine(StateMachine, name="copycat.access"):
 
 
 class StrangersError(ConfigurationError):
-    """Permissions cannot be turned on yet."""
+    """Permissions cannot be turned on yet, because some sessions have no known owner."""
 
 
 NAME_BYTES_MAX: Final = 200
@@ -587,7 +635,7 @@ def _checked_path(path: str) -> str:
     return path.rstrip("/")
 
 
-SERIAL_LENGTH_MAX: Final = 40  # hexadecimal digits: 20 bytes, which is the most that a certificate may have
+SERIAL_LENGTH_MAX: Final = 40  # hexadecimal digits; a certificate's serial number has at most 20 bytes
 
 
 def _checked_serial(serial: str) -> str:

@@ -1,7 +1,7 @@
-"""Limits the memory that the results of a batch take while the batch runs.
+"""Limits the memory that a batch's results occupy while the batch is executing.
 
-The executor decides which results are too large when the batch is complete, from their sizes alone. Until then, a
-result that will certainly be too large is replaced by its size. This changes no outcome.
+Once the batch is complete, the executor decides from the sizes alone which results are too large. Until then, a result
+that is certain to be too large is replaced by a placeholder with its size. This does not change any outcome.
 
 Source: protocol §5.2.
 """
@@ -13,21 +13,22 @@ from copycat.raft.protocol.entries import RESULT_BYTES_MAX, RESULTS_BYTES_MAX, R
 from copycat.raft.protocol.operations import OperationFailure, Oversized
 
 SCALARS: Final = frozenset({type(None), bool, int, float})
-"""The types of results that have at most nine bytes."""
+"""The result types whose encoding takes at most nine bytes."""
 
 
 class AnswerTooLargeError(Exception):
-    """The results of a batch of queries exceed one answer, so the remaining queries need not run."""
+    """The results of a batch of queries do not fit in one response, so the remaining queries need not run."""
 
 
 class ResultBudget:
-    """Counts the large results of the batch that is running. A batch of one operation needs no `begin` and `end`.
+    """Tracks the total size of the large results in the batch that is executing.
 
-    Attributes: measure: Returns the size of a result as it is encoded. The executor sets it.
+    A batch with a single operation does not need `start_batch` and `finish_batch`.
 
     Attributes:
-        small: Results of up to this length need not be added, because a whole batch of them is not too large.
-        size_max: The next result is too large if it has more bytes.
+        measure: Returns the encoded size of a result. The executor sets it.
+        untracked_length_max: Results up to this length need not be added, because even a whole batch of them fits.
+        size_max: The size in bytes above which the next result is too large.
     """
 
     __slots__ = ("_are_queries", "_count", "_size", "measure", "size_max", "small")
@@ -48,7 +49,7 @@ class ResultBudget:
         self.small = RESULTS_BYTES_MAX // count
 
     def end(self) -> bool:
-        """Finish the batch. Returns whether its results are known to exceed RESULTS_BYTES_MAX together."""
+        """Reset the budget, and return whether the batch's results are known to exceed RESULTS_BYTES_MAX in total."""
         size = self._size
         self._count = 1
         self._size = 0
@@ -57,13 +58,13 @@ class ResultBudget:
         return size > RESULTS_BYTES_MAX
 
     def add(self, result: Any) -> Any:
-        """Count a result: a failure, or anything with a length that no later operation can change.
+        """Add a result to the total. It must be a failure, or a value whose length no later operation can change.
 
         Returns:
-            The result, or an `Oversized` if it is too large whatever the rest of the batch returns.
+            The result, or an `Oversized` if it is too large regardless of the batch's other results.
 
         Raises:
-            AnswerTooLargeError: The batch has several queries, and their results do not fit one answer.
+            ResponseTooLargeError: If the batch has several queries, and their results do not fit in one response.
         """
         if len(result.message if result.__class__ is OperationFailure else result) <= self.small:
             return result

@@ -1,10 +1,10 @@
-"""Sessions on the servers: who may send commands, what was executed, and what the client has not acknowledged yet.
+"""Server-side session state: executed sequence numbers, and the results and events that await acknowledgement.
 
-A session executes each sequence number once. It keeps results as runs: one for each batch as it was encoded, or several
-if that is large. It keeps events in a queue. Only an acknowledgement in the log removes either, so every replica
-forgets them at the same index.
+A session executes each sequence number exactly once. It retains the encoded results of each batch as one `Results`
+record, or as several if they are large. It retains events in a queue. Only an acknowledgement in the log removes
+results or events, so every replica drops them at the same index.
 
-The leader decides that a session has expired (`raft/server/admission`); `executor` ends it.
+The leader decides when a session has expired (`raft/server/admission`), and `executor` ends the session.
 
 Source: protocol §5.1, §5.2, §5.4, §6; reliability §5 (36) to (41).
 """
@@ -25,33 +25,37 @@ if TYPE_CHECKING:
 
 
 class Results(NamedTuple):
-    """The results of a batch of commands, as they are kept and as they are sent.
+    """The encoded results of consecutive commands of one session, in the form in which they are stored and sent.
 
     Attributes:
-        first: its sequences.
-        count: its sequences.
-        index: of the last command.
-        event_index: the last one with an event for the session by then.
-        data: the results, encoded.
+        first: The sequence number of the first command.
+        count: The number of commands.
+        index: The log index of the last command.
+        event_index: The log index of the latest event that had been published to the session at that point.
+        data: The encoded results.
     """
 
     session: int
     first: int
-    count: int  # type: ignore[assignment]  # hides a method of tuples, which is not needed here
-    index: int  # type: ignore[assignment]  # likewise
+    count: int  # type: ignore[assignment]  # shadows tuple.count, which is not needed here
+    index: int  # type: ignore[assignment]  # shadows tuple.index
     event_index: int
     data: bytes
 
 
-_new_tuple = tuple.__new__  # makes Results in one step, where one is made for each batch
+_new_tuple = tuple.__new__  # a faster constructor for Results, which is created for every batch
 
 
 class ServerSession:
-    """One session. `sequence` is the highest executed, `ack` the highest whose result the client has.
+    """The replicated state of one client session.
 
     Args:
-        level: of Copycat's own, what was in force and known to the client when it last registered.
-        name: what its client calls it, for people; "" for nothing.
+        level: The highest feature level that was both active and supported by the client when it last registered.
+        name: The client's human-readable name for the session, or "".
+
+    Attributes:
+        sequence: The highest sequence number that has been executed.
+        ack: The highest sequence number whose result the client has acknowledged.
     """
 
     __slots__ = (
@@ -68,15 +72,15 @@ class ServerSession:
         self.timeout_ms = timeout_ms
         self.level = level
         self.name = name
-        # Targets it has called, perhaps others; not part of the state.
+        # A superset of the targets that this session has sent commands to. It is not replicated state.
         self.used: set[int] | frozenset[int] = frozenset()
         self.sequence = 0
         self.ack = 0
         self.activity_index = session_id
-        self.runs: list[Results] = []  # as a deque, an empty one alone would take as much as the rest of a session
-        self.events: EventQueue | None = None  # made when something is published to it
-        self.rights: UserRights | None = None  # of whose it is, as they follow from `access`; None: all
-        self.user = ""  # whose it is, as `access` knows
+        self.runs: list[Results] = []  # a list, because even an empty deque would double a session's size
+        self.events: EventQueue | None = None  # created when the first event is published
+        self.rights: UserRights | None = None  # the owner's rights, set by `access`; None means unrestricted
+        self.user = ""  # the owner's name, set by `access`
         self._state = "open"
 
     @property
@@ -100,13 +104,13 @@ class ServerSession:
         return self.level >= Level.TIMERS_IN_PARTS
 
     def use(self, target: int) -> None:
-        """Note that it has something at this target, perhaps."""
-        if isinstance(self.used, frozenset):  # most do nothing but live
+        """Record that this session may have state in the state machine `target`."""
+        if isinstance(self.used, frozenset):  # created lazily, because most sessions are idle
             self.used = set()
         self.used.add(target)
 
     def end(self, expired: bool) -> None:
-        """The session is over."""
+        """Mark the session as expired or closed, and drop its retained results and events."""
         check(self.is_open, "a session ends once", self.id)
         self._state = "expired" if expired else "closed"
         self.runs.clear()
@@ -115,31 +119,34 @@ class ServerSession:
 
     @property
     def event_index(self) -> int:
-        """The last index at which something was published to this session; 0 for none.
+        """The log index of the latest event published to this session, or 0 if there was none.
 
-        That includes what the client misses: it waits for what comes then, which is the word that it did.
+        Dropped events count as well, so that the client waits for the GAP event that reports them.
         """
         return 0 if self.events is None else self.events.missed_index or self.events.index
 
     def begin_events(self) -> "EventQueue":
-        """The queue, new and empty."""
+        """Create and return the session's event queue."""
         self.events = EventQueue(self.level)
         return self.events
 
     def learn(self, level: int) -> None:
-        """The client can do what came with this level, which was not yet in force when the session began."""
+        """Raise the session's feature level to `level`, which was not yet active when the session started."""
         if level > self.level:
             self.level = level
             if self.events is not None:
                 self.events.serve(level)
 
     def acknowledge_events(self, index: int) -> None:
-        """The client has every event up to `index`: forget them."""
+        """Drop the events up to log index `index`, which the client has acknowledged."""
         if self.events is not None:
             self.events.acknowledge(index)
 
     def acknowledge(self, ack: int) -> None:
-        """The client has every result up to `ack`: forget them. Never raises `sequence` (protocol §5.2)."""
+        """Drop the results up to sequence number `ack`, which the client has acknowledged.
+
+        An `ack` beyond the last executed command never advances `sequence` (protocol §5.2).
+        """
         if ack >= self.sequence:
             self.ack = self.sequence
             self.runs.clear()
@@ -153,7 +160,7 @@ class ServerSession:
             del self.runs[:known]
 
     def executed(self, first: int, count: int, index: int, data: bytes) -> Results:
-        """Remember a batch's results until they are acknowledged; returned as they are kept."""
+        """Store a batch's results until the client acknowledges them, and return the stored record."""
         if first != self.sequence + 1:
             raise broken("sequences are executed in order", self.id, first, self.sequence)
         self.sequence = first + count - 1
@@ -164,7 +171,7 @@ class ServerSession:
         return run
 
     def runs_of(self, first: int, count: int) -> list[Results]:
-        """The kept results of this batch: its parts, without those that were acknowledged; none of another batch."""
+        """Return the stored, unacknowledged results that lie within `count` sequence numbers starting at `first`."""
         return [run for run in self.runs if first <= run.first and run.first + run.count <= first + count]
 
     def __repr__(self) -> str:
@@ -172,7 +179,7 @@ class ServerSession:
 
 
 NO_SESSION = ServerSession(0, b"", b"", 0)
-"""The session of queries that came without one."""
+"""The placeholder session for queries that are sent without a session."""
 
 
 class Sessions:
@@ -181,7 +188,7 @@ class Sessions:
     def __init__(self) -> None:
         self._sessions: dict[int, ServerSession] = {}
         self._by_nonce: dict[bytes, ServerSession] = {}
-        self.get: Callable[[int], ServerSession | None] = self._sessions.get  # the open session with this id
+        self.get: Callable[[int], ServerSession | None] = self._sessions.get  # looks up an open session by id
 
     def __len__(self) -> int:
         return len(self._sessions)
@@ -190,16 +197,16 @@ class Sessions:
         return iter(list(self._sessions.values()))
 
     def by_nonce(self, nonce: bytes) -> ServerSession | None:
-        """The open session registered with this nonce: a repeated registration returns it."""
+        """Return the open session that was registered with `nonce`, or None. This makes registration idempotent."""
         return self._by_nonce.get(nonce)
 
     def add(self, session: ServerSession) -> None:
-        """A session begins."""
+        """Add a newly registered or restored session."""
         self._sessions[session.id] = session
         self._by_nonce[session.nonce] = session
 
     def remove(self, session: ServerSession, expired: bool) -> None:
-        """A session ends."""
+        """Remove a session, and mark it as expired or closed."""
         del self._sessions[session.id]
         del self._by_nonce[session.nonce]
         session.end(expired)
@@ -210,21 +217,30 @@ class Sessions:
 EVENTS_COUNT_MAX = 1 << 17
 EVENTS_BYTES_MAX = 32 << 20
 BATCH_BYTES_MAX = 15 << 20
-"""How many events a session may have unacknowledged, their bytes, and the bytes of what travels in one frame: a batch,
-or an event if batches come in parts. A session that exceeds one of these ends, on every server at one index, so the
-numbers are part of the replicated behaviour. For a client that knows GAP, events that may be missed are left out
-instead, and the others may take twice as much."""
+"""The maximum size of the events in one frame: a whole batch, or a single event if the client accepts split batches.
+
+The two preceding constants limit the number and total size of a session's unacknowledged events. A session that exceeds
+any of the three limits ends, at the same index on every server, so the values are part of the replicated behaviour. If
+the client supports GAP, droppable events are dropped instead, and the queue may hold twice as many other events.
+"""
 
 SHARES = 8
-"""So many batches that come in parts always have room, however large they are. This number, too, is part of the
-behaviour."""
+"""The number of event batches that always fit in a queue, however large they are, if the client accepts split batches.
+
+This value is part of the replicated behaviour.
+"""
 
 UNBOUNDED = 1 << 60
 
 
 class EventBatch(Struct, eq=False):
-    """The events that one index had for a session, each encoded, and their size; `previous` is the index of the batch
-    before. A large event may be a `SharedEvent` instead of bytes."""
+    """The encoded events that were published to one session at one log index.
+
+    Attributes:
+        previous: The log index of the session's previous batch.
+        events: The encoded events. A large event may be a `SharedEvent` instead of bytes.
+        size: The total size of the events in bytes.
+    """
 
     index: int
     previous: int
@@ -236,29 +252,32 @@ _index_of = attrgetter("index")
 
 
 class EventQueue:
-    """The events of one session. `index` is the last one with an event, `ack` the last acknowledged; 0 for none.
+    """The unacknowledged events of one session.
 
-    How much a connection was sent is not replicated. Only the server with that connection knows, and it may send again
-    anything that is in the queue.
+    The queue does not record which events have been sent. Only the server with the client's connection knows that, and
+    it may resend anything in the queue.
 
-    All events of an index are one batch. A batch names the index of the batch before it, so that a client notices a
-    missing one, and drops what it has.
+    All events of one log index form a batch. Each batch carries the index of the previous batch, so that the client can
+    detect missing batches and discard duplicates.
 
-    The listener cannot decide how much one index publishes: clearing a map, or the end of a session that wrote many
-    entries, gives an event for each. So if the client takes large batches in parts, only a share of such a batch counts
-    towards the limit.
+    A listener cannot control how many events one index publishes: clearing a map, or ending a session that wrote many
+    entries, publishes an event per entry. So if the client accepts split batches, a large batch counts towards the
+    limits only up to a fixed share.
 
-    Some events may be missed; the grant of a lock may not. A full queue takes only events that may not be missed. Of
-    the others it notes which handles missed some. These get a GAP when half of the queue is free again, or before the
-    next event that may not be missed. So nothing in the queue ever changes, and a GAP stands where events are missing.
+    Some events are droppable, but others, such as the grant of a lock, are not. A full queue accepts only events that
+    are not droppable, and records which handles have missed events. Those handles get a GAP event once half of the
+    queue is free again, or before the next event that is not droppable. Queued events therefore never change, and each
+    GAP is at the position of the missing events.
 
     Attributes:
-        in_parts: whether the client takes a batch in parts.
-        has_gaps: whether it knows GAP. See `serve`.
-        count: of the events, as far as they count.
-        size: of the events, as far as they count.
-        gaps: the events that will tell of what was missed, one for each handle.
-        missed_index: the last with any; else 0.
+        index: The log index of the latest event, or 0.
+        ack: The latest log index that the client has acknowledged, or 0.
+        supports_split_batches: Whether the client accepts a batch that is split across frames.
+        supports_gaps: Whether the client understands GAP events.
+        count: The number of events that count towards the limit.
+        size: The number of bytes that count towards the limit.
+        gaps: The encoded GAP events that are not queued yet, one for each handle that has missed events.
+        missed_index: The log index of the latest dropped event, or 0 if no GAP is pending.
     """
 
     __slots__ = (
@@ -275,7 +294,7 @@ class EventQueue:
         self.serve(level)
 
     def serve(self, level: int) -> None:
-        """From now on the queue is for a client that knows this level of Copycat's own."""
+        """Configure the queue for a client that supports the feature level `level`."""
         self.in_parts = level >= Level.EVENTS_IN_PARTS
         self.has_gaps = level >= Level.GAPS_TOLD
         self._room = 2 if self.has_gaps else 1
@@ -286,7 +305,7 @@ class EventQueue:
 
     @property
     def overflows(self) -> bool:
-        """Whether more is unacknowledged than a session may have, or the newest is more than a frame holds."""
+        """Whether the unacknowledged events exceed the session's limits, or the newest batch cannot fit in frames."""
         if self.count > self._room * EVENTS_COUNT_MAX or self.size > self._room * EVENTS_BYTES_MAX:
             return True
         if not self._batches or self._batches[-1].size <= BATCH_BYTES_MAX:
@@ -294,7 +313,10 @@ class EventQueue:
         return not self.in_parts or len(self._batches[-1].events[-1]) > BATCH_BYTES_MAX
 
     def takes(self, event: bytes) -> bool:
-        """Whether there is room for an event that may be missed. Once some were, there is none until a GAP says so."""
+        """Return whether the queue can accept a droppable event.
+
+        After an event has been dropped, the result is False until the GAP that reports it has been queued.
+        """
         return (
             not self.gaps
             and self.count < EVENTS_COUNT_MAX
@@ -303,13 +325,13 @@ class EventQueue:
         )
 
     def miss(self, index: int, gap: bytes) -> None:
-        """An event that was published at `index` found no room; `gap` is to tell its handle."""
+        """Record that an event published at `index` was dropped. `gap` is the GAP event that will notify its handle."""
         self.gaps[gap] = None
         self.missed_index = index
-        self.tell_gaps(index)  # at once, where it was only too large
+        self.tell_gaps(index)  # queues the GAP immediately if the event was merely too large
 
     def tell_gaps(self, index: int) -> None:
-        """Tell the handles that missed events, at `index`, if half of the queue is free."""
+        """Queue the pending GAP events at `index` if at least half of the queue is free."""
         if self.gaps and 2 * self.count <= EVENTS_COUNT_MAX and 2 * self.size <= EVENTS_BYTES_MAX:
             self._tell_gaps(index)
 
@@ -319,7 +341,7 @@ class EventQueue:
             self.add(index, gap)
 
     def add(self, index: int, event: bytes) -> None:
-        """An event was published at `index`, the last one or a later one."""
+        """Queue an event published at `index`, which must not be lower than the index of the previous event."""
         if self.gaps:
             self._tell_gaps(index)
         if index > self.index or not self._batches:
@@ -341,7 +363,7 @@ class EventQueue:
             self.size += self._size_share - before
 
     def acknowledge(self, index: int) -> None:
-        """The client has every event up to `index`: forget them. What was never published cannot be acknowledged."""
+        """Drop the events up to `index`, which the client has acknowledged. `index` is capped at the latest event."""
         self.ack = max(self.ack, min(index, self.index))
         end = self._position_after(self.ack)
         for batch in islice(self._batches, end):
@@ -352,7 +374,10 @@ class EventQueue:
         del self._batches[:end]
 
     def after(self, index: int, size_max: int) -> list[EventBatch]:
-        """The batches after `index`, oldest first, of about `size_max` bytes at most but one at least; or none."""
+        """Return the batches after `index`, oldest first, up to a total of `size_max` bytes.
+
+        The first batch is included even if it is larger.
+        """
         first = end = self._position_after(index)
         size = 0
         while end < len(self._batches) and (end == first or size + self._batches[end].size <= size_max):
@@ -364,18 +389,21 @@ class EventQueue:
         return bisect_right(self._batches, index, key=_index_of)
 
     def waiting(self) -> list[EventBatch]:
-        """Return what was not acknowledged, oldest first: batches of indices that are over, and so change no more."""
+        """Return the unacknowledged batches, oldest first.
+
+        The batches are not copied, because they no longer change once their log index has been applied.
+        """
         return self._batches.copy()
 
     def put_back(self, index: int, previous: int, events: list[bytes]) -> None:
-        """A batch as it was; in order of index."""
+        """Append a batch that was read from a snapshot. Batches must be restored in index order."""
         batch = EventBatch(index, previous, events, sum(map(len, events)))
         self._batches.append(batch)
         self.count += min(len(events), self._count_share)
         self.size += min(batch.size, self._size_share)
 
     def clear(self) -> None:
-        """The session is over."""
+        """Drop all events and pending gaps, because the session has ended."""
         self._batches.clear()
         self.gaps.clear()
         self.count = self.size = 0

@@ -1,4 +1,4 @@
-"""A replica of one state machine: Raft without resources."""
+"""Runs a single state machine directly on the Raft log, without a resource manager."""
 
 from collections.abc import Iterable
 from typing import Any
@@ -16,11 +16,15 @@ from copycat.raft.protocol.state_machine import Commit, StateMachine, levels_of
 TARGET = 0
 
 _FIXED = frozenset({str, bytes, OperationFailure, Oversized})
-"""Results other than SCALARS that no later operation of a batch can change."""
+"""The result types, other than SCALARS, that no later operation in a batch can mutate."""
 
 
 class SingleMachine:
-    """Runs `machine` as the only target there is. Raises ConfigurationError for what its `configure` does wrong."""
+    """Runs `machine` as the replica's only state machine.
+
+    Raises:
+        ConfigurationError: If the state machine's `configure` registers invalid operations.
+    """
 
     def __init__(self, machine: StateMachine, context: ReplicaContext, codec: ValueCodec) -> None:
         where = f"state machine {machine.type_name or type(machine).__name__!r} version {machine.type_version}"
@@ -32,7 +36,7 @@ class SingleMachine:
     def execute(
         self, session: ServerSession, first_index: int, operations: list[list[Any]], *, alike: bool
     ) -> list[Any]:
-        """The results of a batch of commands."""
+        """Execute a batch of commands at consecutive indices, and return one result per command."""
         host = self._host
         context = self._context
         results: list[Any] = []
@@ -40,7 +44,7 @@ class SingleMachine:
             context.index = first_index
             commit = Commit(first_index, context.wall_ms, session, operations[0][1])
             results = host.execute_many(host.table.commands, commit, operations)
-        # Answers are kept, and so part of the state: they change at one index everywhere.
+        # Stored results are replicated state, so a feature level decides when they are encoded.
         as_returned = context.has(
             levels.Level.RESULTS_AS_RETURNED if len(operations) > 1 else levels.Level.DEPTH_LIMITED
         )
@@ -59,16 +63,19 @@ class SingleMachine:
         return [result if result.__class__ in _FIXED else self._at_end_of_batch(result) for result in results]
 
     def _at_end_of_batch(self, result: Any) -> Any:
-        """Encode a result at the levels where that waits. The executor words the failure of one that cannot be."""
+        """Encode a result at the end of its batch, as older feature levels require.
+
+        A result that cannot be encoded is returned unchanged, so that the executor produces the failure message.
+        """
         encoded = self._as_it_is(result)
         return result if encoded.__class__ is OperationFailure else encoded
 
     def _unless_changeable(self, result: Any) -> Any:
-        """Count a result now, unless it must be encoded as it is at the end of the batch."""
+        """Add an immutable result to the size budget now. A mutable result is left until the end of the batch."""
         return self._context.budget.add(result) if result.__class__ in _FIXED else result
 
     def _as_it_is(self, result: Any) -> Any:
-        """Encode what a later command could still change, as it is now, and count the result."""
+        """Encode a mutable result before a later command can change it, and add the result to the size budget."""
         if result.__class__ in SCALARS:
             return result
         budget = self._context.budget
@@ -82,7 +89,7 @@ class SingleMachine:
         return budget.add(result)
 
     def query(self, session: ServerSession | None, operations: list[list[Any]], *, alike: bool) -> list[Any]:
-        """The results of a batch of queries."""
+        """Evaluate a batch of queries, and return one result per query."""
         host = self._host
         context = self._context
         results: list[Any] = []
@@ -107,7 +114,7 @@ class SingleMachine:
         self._host.fire(timer)
 
     def upgrade(self, host: MachineHost) -> None:
-        """Upgrade the machine; what it raises is the same on every replica, and has no caller to tell."""
+        """Upgrade the state machine. An ordinary exception is reported and ignored, identically on every replica."""
         try:
             host.upgrade()
         except Exception as error:
@@ -115,35 +122,35 @@ class SingleMachine:
             self._context.on_mishap(host, "upgrade", error)
 
     def paths_of(self, operations: list[list[Any]]) -> set[str]:
-        """There is one path."""
+        """Return only the root path, because a single state machine has no resource paths."""
         return {""}
 
     def hosts_below(self, path: str) -> Iterable[MachineHost]:
-        """The machine is at no path."""
+        """Return the state machine's host for the root path, and nothing for any other path."""
         return () if path else (self._host,)
 
     @property
     def types(self) -> list[tuple[str, int]]:
-        """Nothing can be created here."""
+        """An empty list, because a server with a single state machine cannot create resources of any type."""
         return []
 
     @property
     def commands(self) -> list[Recorded]:
-        """Nothing records them."""
+        """An empty list, because the commands of a single state machine are not recorded in the log."""
         return []
 
     @property
     def levels(self) -> dict[str, int]:
-        """The highest level this replica can go to, by name."""
+        """The highest feature levels that this replica supports, by name."""
         return {levels.OWN: levels.NEWEST, **levels_of([type(self._host.machine)])}
 
     @property
     def allowed(self) -> list[Recorded]:
-        """The same as `types`."""
+        """An empty list, because a server with a single state machine cannot create resources of any type."""
         return []
 
     def allow(self, recorded: list[Recorded]) -> None:
-        """Nothing can be created here."""
+        """Do nothing: a server with a single state machine cannot create resources."""
 
 
 def _nothing_at(target: int) -> OperationFailure:

@@ -1,15 +1,16 @@
-"""The records of a snapshot: the whole replicated state of a server, so that another can continue from it.
+"""Captures a server's whole replicated state as snapshot records, and restores the state from them.
 
-Taking a snapshot must not stop the server. So `capture` does as little as possible at once: it copies what will change,
-and refers to what is only ever replaced. The records are made later, a few at a time, while commands continue. Their
-order follows from the state alone, so all replicas have the same bytes.
+Taking a snapshot must not stall the server, so `capture` does as little as possible up front. It copies mutable data,
+and only keeps references to data that is replaced rather than mutated. The records are generated later, a few at a
+time, while commands continue. Their order depends only on the state, so all replicas produce the same bytes.
 
-There may be very many resources. So most are looked at only when it is their turn to be written, or just before they
-first change: see `Looks`. A large one is looked at in steps then, between which the member answers others.
+There may be very many resources, so most are captured only when they are about to be written, or just before they first
+change (see `LazyCapture`). A large resource is captured incrementally, and the member handles other messages between
+the steps.
 
-A record is a list that begins with its kind. Each section begins with the number of its records, so a missing one is
-noticed. An unknown record is never skipped, because a replica that leaves out part of the state would compute something
-else.
+A record is a list that starts with its type. The number of records in each section is stored ahead of the section, so a
+missing record is detected. An unknown record is never skipped, because a replica that omitted part of the state would
+diverge.
 
 Source: protocol §8.4, §10.11; ARCHITECTURE.md "Apply is total".
 """
@@ -33,40 +34,49 @@ from copycat.raft.protocol.operations import ValueCodec
 
 FORMAT = 1
 FORMAT_WITH_LEVELS = 2
-"""While no level is above 1 nothing says so, and members of every release have the same bytes."""
+"""The snapshot format that includes feature levels, used only once a level is above 1.
 
-WEIGHED_AT_ONCE = 1000  # resources: less than 1 ms of work
+Until then, members of all releases write identical snapshots.
+"""
+
+WEIGHED_AT_ONCE = 1000  # less than 1 ms of work
 
 
 class Kind(enum.IntEnum):
-    """The kind of a record, which says what follows it. Ids are never reused; an unknown one halts the member."""
+    """The type of a snapshot record, which determines its fields.
 
-    HEAD = 1  # format, index, log time, wall time, number of sessions, of timers, newest timer, number of machines
-    # id, nonce, secret, timeout, sequence, ack, activity index, event index, event ack, number of runs, of batches;
-    # and its level, if that is above 1; and if it has missed events, the last index with any and what tells of them;
-    # and its name, if it has one
+    Ids are never reused. A member halts if it meets an unknown id.
+    """
+
+    HEAD = 1  # format, index, log time, wall time, session count, timer count, newest timer id, machine count
+    # id, nonce, secret, timeout, sequence, ack, activity index, event index, event ack, RUN count, EVENTS count. Three
+    # optional fields follow: the feature level, if it is above 1; the index of the last dropped event with the pending
+    # GAP events, if there are any; and the session's name, if it has one.
     SESSION = 2
     RUN = 3  # first sequence, count, last index, event index, results
     EVENTS = 4  # index, index of the batch before, the events
     TIMER = 5  # sequence, target, method, due, interval, arguments; a time beyond 64 bits is an encoded value
     MACHINE = 6  # target, type name, type version; then its parts
-    PART = 7  # of the machine's state, encoded
-    END = 8  # of the machine's parts
-    LEVELS = 9  # pairs of name and level, those above 1, sorted; after a HEAD of the second format
+    PART = 7  # one encoded part of the state machine's state
+    END = 8  # marks the end of the state machine's parts
+    LEVELS = 9  # sorted (name, level) pairs for levels above 1; follows a HEAD with FORMAT_WITH_LEVELS
 
 
 class Section(enum.IntEnum):
-    """Sections that belong to no state machine; of the others, the target is the name. Ids are never reused."""
+    """The ids of the sections of the state that do not belong to a resource. Ids are never reused.
+
+    The section id of a resource's state machine is its target.
+    """
 
     CLOCK = -1
     SESSIONS = -2
     TIMERS = -3
-    REST = -4  # what is not told apart any more
+    REST = -4  # the remaining state machines, hashed together when there are too many
     ACCESS = ACCESS_TARGET  # users and permissions, see `access`
 
 
 SectionView = tuple[int, Iterator[list[Any]]]
-"""A section of the state, and its records."""
+"""The id of a section of the state, paired with an iterator over its records."""
 
 
 _LENGTHS = {
@@ -75,42 +85,47 @@ _LENGTHS = {
 }  # fmt: skip
 
 
-# -- taking ------------------------------------------------------------------------------------------------------------
+# -- capturing ---------------------------------------------------------------------------------------------------------
 
 
 def capture(executor: LogExecutor) -> Iterator[list[Any]]:
-    """The state as it is now, as records that are made when they are asked for. Call it between two blocks.
+    """Capture the current state, and return an iterator that lazily generates its snapshot records.
 
-    Raises SnapshotError, at once or with a record, that names the resource whose state cannot be taken or encoded.
+    Call this only between two blocks.
+
+    Raises:
+        SnapshotError: If a resource's state cannot be captured or encoded. The message names the resource. The iterator
+            may also raise it.
     """
     found = at_once(_sections(executor, lambda host: _machine_view(host, host.look())))
     return (record for _, records in found for record in records if record is not NOT_YET)
 
 
 def capture_in_steps(executor: LogExecutor) -> Steps[Iterator[list[Any]]]:
-    """Capture as `capture` does, in steps before whose end nothing may be applied.
+    """Capture the state like `capture`, but incrementally. No entry may be applied until the generator finishes.
 
-    Among the records is NOT_YET, and the parts of a machine may be Pieces: `encode_chunks` knows both.
+    The records include RECORD_PENDING markers, and a state machine's parts may be `FragmentedPart` objects.
+    `encode_chunks` handles both.
     """
     found = yield from _sections(executor, lambda host: _machine_view(host, host.capture()))
     return chain.from_iterable(chain(records, [NOT_YET]) for _, records in found)
 
 
 def sections(executor: LogExecutor) -> Steps[Iterator[SectionView]]:
-    """The same in pieces with names, in their order, to compare them. Call it between two blocks.
+    """Incrementally capture the state as (section id, records) pairs, in order, for comparison between members.
 
-    Among the records is NOT_YET.
-    Of a state machine whose state cannot be taken or encoded only its own records raise SnapshotError.
+    Call this only between two blocks. The records include RECORD_PENDING markers. If a state machine cannot be captured
+    or encoded, only the iterator of its own section raises SnapshotError.
     """
     view = partial(_patient_view, to_compare=compares_without_defaults(executor))
     return (yield from _sections(executor, view))
 
 
 def is_exact(executor: LogExecutor) -> bool:
-    """Whether a member that restores a snapshot taken now will compute the same as this one.
+    """Return whether a member that restores a snapshot taken now would behave exactly like this member.
 
-    That is always so at the newest levels. Before version 5 of the queue it is not while expired items wait for their
-    timers, which fire with the next blocks.
+    This is always true at the newest feature levels. Before version 5 of the queue, it is false while expired items are
+    waiting for timers that will fire with later blocks.
     """
     context = executor.context
     hosts = executor.machines.hosts
@@ -119,7 +134,7 @@ def is_exact(executor: LogExecutor) -> bool:
 
 
 def compares_without_defaults(executor: LogExecutor) -> bool:
-    """Whether `sections` lack the fields that have their default: once every member can do so."""
+    """Return whether state comparisons omit fields with default values, as they do once all members support it."""
     return RECORDS in executor.machines.allowed
 
 
@@ -166,7 +181,7 @@ def _sections(
 
 
 def _in_turn(first: list[SectionView], targets: list[int], looks: "Looks", told: list[Any]) -> Iterator[SectionView]:
-    """All sections. From the first to the last one, or until they are given up, `looks` is informed of changes."""
+    """Yield all sections, with `lazy_capture` registered for change notifications until the generator is closed."""
     told.append(looks)
     try:
         yield from first
@@ -177,12 +192,16 @@ def _in_turn(first: list[SectionView], targets: list[int], looks: "Looks", told:
 
 
 class Looks:
-    """The state machines that a snapshot has yet to look at, each before it first changes.
+    """Captures each state machine of a running snapshot on demand: when it is written, or before it first changes.
 
-    `hosts` are those of one moment, by target. Who changes one calls `ReplicaContext.changes` before.
+    Code that changes a state machine must first call `ReplicaContext.before_change`.
+
+    Args:
+        hosts: The state machines that existed when the snapshot started, by target.
 
     Attributes:
-        large: the targets of those that are better looked at in `steps`; before `weigh`, of all.
+        large_targets: The targets that should be captured incrementally. Until `classify_by_size` has run, it contains
+            all targets.
     """
 
     def __init__(
@@ -195,14 +214,14 @@ class Looks:
         self._seen: dict[int, Iterator[list[Any]]] = {}
 
     def seen(self, host: MachineHost, records: Iterator[list[Any]]) -> None:
-        """This one was looked at: these are its records."""
+        """Store the records of a state machine that has been captured."""
         del self._unseen[host.target]
         self.large.discard(host.target)
         self._begun.pop(host.target, None)
         self._seen[host.target] = records
 
     def weigh(self) -> Iterator[list[Any]]:
-        """Find out which are large; NOT_YET after each step."""
+        """Remove the small state machines from `large_targets`, yielding RECORD_PENDING after each slice of work."""
         for number, target in enumerate(list(self.large), 1):
             if (host := self._unseen.get(target)) is None or not host.is_large:
                 self.large.discard(target)
@@ -210,7 +229,10 @@ class Looks:
                 yield NOT_YET
 
     def steps(self, target: int) -> Iterator[None]:
-        """Look at this one, as far as that is still to be done. What cannot be taken raises with its records."""
+        """Run the remaining steps of capturing `target`, yielding after each step.
+
+        A SnapshotError is deferred until the state machine's records are read.
+        """
         while (host := self._unseen.get(target)) is not None:
             if target not in self._begun:
                 self._begun[target] = self._view(host)
@@ -224,13 +246,16 @@ class Looks:
                 yield None
 
     def look(self, target: int) -> None:
-        """Take all steps that are left, now."""
+        """Finish capturing `target` immediately, unless it has already been captured."""
         if target in self._unseen:
             for _ in self.steps(target):
                 pass
 
     def records(self, target: int) -> Iterator[list[Any]]:
-        """The records of one, looked at now at the latest; NOT_YET after each step of a large one."""
+        """Yield the records of `target`, capturing it first if necessary.
+
+        While a large state machine is being captured, RECORD_PENDING is yielded after each step.
+        """
         for _ in self.steps(target):
             if target in self.large:
                 yield NOT_YET
@@ -290,7 +315,10 @@ def _timer_records(
 
 
 def _written_time(time: float, codec: ValueCodec) -> float | bytes:
-    """Encode a time that is too large for MessagePack. A command may ask for any delay, and snapshots must hold it."""
+    """Return `time` unchanged, or encoded as bytes if it exceeds MessagePack's 64-bit integers.
+
+    A command may request any delay, and snapshots must be able to store it.
+    """
     return codec.encode_state(time) if isinstance(time, int) and time >> 64 else time
 
 
@@ -304,7 +332,7 @@ def _machine_view(host: MachineHost, looking: Steps[Iterator[Part]]) -> Steps[It
 
 
 def _patient_view(host: MachineHost, *, to_compare: bool) -> Steps[Iterator[list[Any]]]:
-    """Return a view as above, but what cannot be taken raises with the first record."""
+    """Capture a state machine's records, deferring any SnapshotError until the first record is read."""
     try:
         return (yield from _machine_view(host, host.look(to_compare=to_compare)))
     except SnapshotError as error:
@@ -325,21 +353,26 @@ def _part_records(parts: Iterator[Part], where: str) -> Iterator[list[Any]]:
 
 
 def _not_taken(error: Exception, where: str) -> SnapshotError:
-    """Name the resource whose state cannot be taken.
+    """Wrap `error` in a SnapshotError that names the resource whose state could not be captured.
 
-    Taking a state changes nothing, so no error of it halts the member: a backup or a state check would halt them all.
+    Capturing changes no state, so no error in it halts the member. Otherwise a backup or a state check would halt all
+    members.
     """
     return SnapshotError(f"{where} cannot be put into a snapshot: {str(error) or repr(error)}")
 
 
-# -- going on from one -------------------------------------------------------------------------------------------------
+# -- restoring ---------------------------------------------------------------------------------------------------------
 
 
 def restore(executor: LogExecutor, records: Iterable[list[Any]]) -> None:
-    """Give a new executor the state that another had when its records were taken.
+    """Restore the state of a new executor from the records of a snapshot.
 
-    Raises what halts the member: SnapshotError that names the resource which cannot be restored, MissingTypeError,
-    InvariantError for records of a newer version. The executor is of no use then.
+    After any exception, the executor is unusable and the member must halt.
+
+    Raises:
+        SnapshotError: If a resource cannot be restored. The message names the resource.
+        MissingTypeError: If this member lacks the state machine type of a resource.
+        InvariantError: If a newer version wrote the records.
     """
     check(executor.applied_index == 0 and not executor.sessions, "a snapshot is restored into a new executor")
     context = executor.context
@@ -375,7 +408,7 @@ def restore(executor: LogExecutor, records: Iterable[list[Any]]) -> None:
 
 
 def _sharing_equal_bytes(records: Iterator[list[Any]]) -> Iterator[list[Any]]:
-    """Keep one copy of equal results and events, as the executor that took the snapshot did."""
+    """Yield `records` with identical results and events deduplicated in memory, as in the original executor."""
     copies: dict[bytes, bytes] = {}
     for record in records:
         if record[:1] == [Kind.RUN] and record[-1].__class__ is bytes:
@@ -446,7 +479,7 @@ def _next(left: Iterator[list[Any]]) -> list[Any]:
 
 
 def _fields(record: list[Any], kind: Kind) -> list[Any]:
-    """Return the fields of a record of this kind."""
+    """Return the fields of `record` after checking that it has the expected type and length."""
     if record[:1] != [kind] or len(record) != _LENGTHS[kind]:
         raise InvariantError(
             f"the snapshot holds a record of kind {record[:1]} and {len(record)} fields where {kind.name} of "
@@ -456,7 +489,10 @@ def _fields(record: list[Any], kind: Kind) -> list[Any]:
 
 
 def _not_restored(error: Exception, where: str) -> Exception:
-    """The error, with the name of the resource; errors that concern this process stay as they are."""
+    """Wrap `error` in a SnapshotError that names the resource.
+
+    Invariant violations, corruption and process-specific errors are returned unchanged.
+    """
     if isinstance(error, InvariantError | CorruptionError) or concerns_process(error):
         return error
     return SnapshotError(f"{where} cannot be restored from a snapshot: {str(error) or repr(error)}")

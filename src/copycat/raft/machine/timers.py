@@ -1,4 +1,4 @@
-"""Timers of state machines in log time; `Remains` and `Copies` free and copy very many objects little by little.
+"""State machine timers, which run on log time, and helpers that free and copy large containers incrementally.
 
 Source: protocol §4.3.
 """
@@ -13,11 +13,11 @@ from typing import Any, Final
 from copycat.errors import broken
 
 _Entry = tuple[int, int, int]
-"""When a timer is due, its sequence, and its target."""
+"""A timer's key in the replica-wide heap: (due time, sequence number, target)."""
 
 
 class Timer:
-    """One scheduled call of `method` on the machine of `target`. `interval_ms` 0: once."""
+    """A scheduled call to `method` of the state machine `target`. It repeats unless `interval_ms` is 0."""
 
     __slots__ = ("arguments", "calls", "due", "interval_ms", "method", "sequence", "target")
 
@@ -31,7 +31,7 @@ class Timer:
         interval_ms: int,
         sequence: int,
     ) -> None:
-        self.calls = calls  # None when it will not fire (again)
+        self.calls = calls  # None once the timer is cancelled or has fired for the last time
         self.target = target
         self.method = method
         self.arguments = arguments
@@ -41,50 +41,48 @@ class Timer:
 
     @property
     def id(self) -> int:
-        """Its name: no other timer of the replica had or will have it."""
+        """The timer's id, which is unique within the replica and never reused."""
         return self.sequence
 
     @property
     def waits(self) -> bool:
-        """Whether it will fire (again)."""
+        """Whether the timer is still going to fire."""
         calls = self.calls
         return calls is not None and calls.timers is not None
 
     @property
     def entry(self) -> _Entry:
-        """Its place among all timers of the replica."""
+        """The key that orders this timer among all timers of the replica."""
         return self.due, self.sequence, self.target
 
     def __lt__(self, other: "Timer") -> bool:
         return (self.due, self.sequence) < (other.due, other.sequence)
 
     def cancel(self) -> None:
-        """Never fire (again). Does nothing when it has fired for the last time or was cancelled."""
+        """Cancel the timer. This does nothing if it has already fired for the last time or been cancelled."""
         if self.calls is not None and self.calls.timers is not None:
             self.calls.timers.forget(self)
 
 
 class _Calls:
-    """The timers that call one method of one machine.
-
-    Args:
-        timers: None when all were cancelled.
+    """The timers that call one method of one state machine.
 
     Attributes:
-        waiting: those that will fire, by sequence, in that order.
-        dues: how many of them are due at each time.
+        timers: The owning `Timers`, or None once the whole group has been cancelled.
+        pending: The timers that have yet to fire, keyed and ordered by sequence number.
+        count_by_due_time: The number of pending timers that are due at each log time.
     """
 
     __slots__ = ("dues", "repeats", "timers", "waiting")
 
     def __init__(self, timers: "Timers") -> None:
         self.timers: Timers | None = timers
-        self.repeats = False  # whether any had an interval
+        self.repeats = False  # whether any timer in the group has had an interval
         self.waiting: dict[int, Timer] = {}
         self.dues: dict[int, int] = {}
 
     def count(self, due: int, change: int) -> None:
-        """One more is due then, or one less."""
+        """Add `change` to the number of timers that are due at log time `due`."""
         if number := self.dues.get(due, 0) + change:
             self.dues[due] = number
         else:
@@ -92,14 +90,15 @@ class _Calls:
 
 
 SPARE: Final = 64
-"""So many entries of a heap may be void before it is made again."""
+"""The number of stale entries that a timer heap may accumulate before a rebuild is considered."""
 
 
 class _Schedule:
-    """The timers of one machine.
+    """The timers of one state machine.
 
     Attributes:
-        entry: by which `Timers` finds the first one; perhaps that of one before it.
+        heap_key: This schedule's key in the heap of `Timers`. It belongs to the next timer, or to an earlier timer that
+            has since fired or been cancelled.
     """
 
     __slots__ = ("calls", "count", "entry", "heap")
@@ -112,7 +111,7 @@ class _Schedule:
 
     @property
     def first(self) -> Timer:
-        """The timer that fires next; there is one."""
+        """The timer that fires next. The schedule must have at least one pending timer."""
         for _ in range(SPARE):
             if self.heap[0].waits:
                 return self.heap[0]
@@ -121,39 +120,46 @@ class _Schedule:
         return self.heap[0]
 
     def drop_cancelled(self) -> list[Timer]:
-        """Keep only timers that wait. Returns the heap as it was."""
+        """Rebuild the heap from the pending timers only, and return the old heap."""
         before = self.heap
         waiting = chain.from_iterable(calls.waiting.values() for calls in self.calls.values())
-        # What is in order is a heap. To sort twice by a number is much quicker than to compare timers.
+        # A sorted list is a valid heap, and sorting twice by an integer key is much faster than comparing timers.
         self.heap = sorted(sorted(waiting, key=attrgetter("sequence")), key=attrgetter("due"))
         return before
 
 
 TIMERS_A_BLOCK: Final = 500
-"""Some 5 ms of work. Part of the replicated behaviour, as is the next one."""
+"""The maximum number of timers that one log block fires, which takes about 5 ms.
+
+This value is part of the replicated behaviour.
+"""
 
 TIMERS_IN_TURN: Final = 10
-"""So many timers each machine fires before another one fires more."""
+"""The number of due timers that each state machine may fire in a block before any state machine fires more.
+
+This value is part of the replicated behaviour.
+"""
 
 
 class Timers:
-    """All timers of one replica: names of methods and arguments, never closures, so that snapshots can hold them.
+    """All timers of one replica. They store method names and arguments, not closures, so that snapshots can hold them.
 
-    They fire in order of (due, sequence), which every replica computes alike. Very many may be due at one moment, as
-    when the entries of a day end at midnight. So one block fires so many at most, and those that are left fire with the
-    next blocks. Each machine has its turn, however many timers another one has.
+    Timers fire in order of (due time, sequence number), which is the same on every replica. Very many timers may be due
+    at once, for example when a day's entries expire at midnight. Each block therefore fires a limited number, and the
+    rest fire with later blocks. Every state machine gets a fair share, however many timers another has.
 
-    Each machine has a heap of its own. Cancelled timers stay in it until they are more than half of it. So cancelling
-    is cheap, and memory stays bounded. All timers of a machine, or of one of its methods, are cancelled at once.
+    Each state machine has its own heap. Cancelled timers stay in the heap until they make up more than half of it, so
+    cancelling is cheap and memory stays bounded. All timers of a state machine, or of one of its methods, can be
+    cancelled in one step.
 
     Attributes:
-        sequence: the newest timer's.
+        sequence: The sequence number of the most recently created timer.
     """
 
     def __init__(self) -> None:
         self.remains = Remains()
-        self._schedules: dict[int, _Schedule] = {}  # by target, of those with a timer
-        self._next: list[_Entry] = []  # a heap with the entry of each schedule, and others that are void
+        self._schedules: dict[int, _Schedule] = {}  # by target; only state machines that have timers
+        self._next: list[_Entry] = []  # a heap with each schedule's current key, plus stale keys
         self._count = 0
         self.sequence = 0
 
@@ -166,7 +172,7 @@ class Timers:
         return self.put(self.sequence, target, method, arguments, due, interval_ms)
 
     def get(self, target: int, sequence: int) -> Timer | None:
-        """The timer of this machine with this sequence, if it will fire."""
+        """Return the pending timer of state machine `target` with this sequence number, or None."""
         schedule = self._schedules.get(target)
         for calls in () if schedule is None else schedule.calls.values():
             if (timer := calls.waiting.get(sequence)) is not None:
@@ -174,39 +180,42 @@ class Timers:
         return None
 
     def targets_due(self, time: int) -> set[int]:
-        """Find the machines that may have a timer due at `time`."""
+        """Return the targets of the state machines that may have a timer due at `time`."""
         return {target for due, _, target in self._next if due <= time} if self.may_be_due(time) else set()
 
     def overdue(self, target: int, method: str, time: int) -> int:
-        """Count the timers that call this method, are due at `time`, and have yet to fire."""
+        """Return the number of timers for a state machine's `method` that are due at `time` but have not fired yet."""
         schedule = self._schedules.get(target)
         first = self.next_due()
         if schedule is None or method not in schedule.calls or first is None or first > time:
             return 0
         dues = schedule.calls[method].dues
-        if time - first < len(dues):  # those before are none: they have fired
+        if time - first < len(dues):  # scan the shorter range; all timers due before `first` have fired
             return sum(dues.get(due, 0) for due in range(first, time + 1))
         return sum(number for due, number in dues.items() if due <= time)
 
     # -- firing --------------------------------------------------------------------------------------------------------
 
     def may_be_due(self, time: int) -> bool:
-        """Whether a timer may be due at `time`: the quickest way to learn that none is."""
+        """Return whether a timer may be due at `time`. This is a fast check that can give false positives."""
         entries = self._next
         return bool(entries) and entries[0][0] <= time
 
     def next_due(self) -> int | None:
-        """The time of the next timer; None without one."""
+        """Return the log time at which the next timer is due, or None if there are no timers."""
         schedule = self._first()
         return None if schedule is None else schedule.heap[0].due
 
     def pop_due(self, time: int) -> Timer | None:
-        """The next timer due at or before `time`, taken out, or put back for the next time when it has an interval."""
+        """Remove and return the next timer that is due at or before `time`, or return None.
+
+        A repeating timer is rescheduled for its next interval.
+        """
         schedule = self._first()
         return None if schedule is None or schedule.heap[0].due > time else self._pop(schedule)
 
     def pop_some(self, time: int) -> Iterator[Timer]:
-        """The timers that a block fires at `time`, each as of `pop_due`."""
+        """Remove and yield the due timers that one log block may fire, giving each state machine a fair share first."""
         left = TIMERS_A_BLOCK
         for in_turn in (TIMERS_IN_TURN, TIMERS_A_BLOCK):
             fired: Counter[int] = Counter()  # by target
@@ -215,14 +224,14 @@ class Timers:
                 timer = self._pop(schedule)
                 fired[timer.target] += 1
                 if fired[timer.target] == in_turn:
-                    schedule.entry = None  # void, so that others have their turn
+                    schedule.entry = None  # hide this schedule so that other state machines get their share
                 yield timer
             for target in fired:
                 if (schedule := self._schedules.get(target)) is not None and schedule.entry is None:
                     self._enter(schedule)
 
     def _first(self) -> _Schedule | None:
-        """The schedule with the next timer, which is the first of its heap; None without one."""
+        """Return the schedule whose timer is due next, with that timer at the top of its heap, or None."""
         entries = self._next
         while entries:
             entry = entries[0]
@@ -249,7 +258,7 @@ class Timers:
         return timer
 
     def _enter(self, schedule: _Schedule) -> None:
-        """The first timer of a schedule is another one."""
+        """Update the schedule's key in the replica-wide heap, because its first timer has changed."""
         schedule.entry = schedule.first.entry
         if len(self._next) > SPARE + 2 * len(self._schedules):
             self._next = [each.entry for each in self._schedules.values() if each.entry is not None]
@@ -260,7 +269,7 @@ class Timers:
     # -- cancelling ----------------------------------------------------------------------------------------------------
 
     def forget(self, timer: Timer) -> None:
-        """This one will not fire (again)."""
+        """Remove a timer that was cancelled or has fired for the last time."""
         schedule = self._schedules[timer.target]
         calls = timer.calls
         if calls is None:
@@ -274,13 +283,13 @@ class Timers:
             self._end(timer.target, timer.method)
 
     def drop(self, target: int, method: str = "") -> None:
-        """Cancel every timer of a machine that is gone, or all that call one of its methods."""
+        """Cancel all timers of the state machine `target`, or only those that call `method` if it is given."""
         schedule = self._schedules.get(target)
         for name in [] if schedule is None else [method] if method else list(schedule.calls):
             self._end(target, name)
 
     def _end(self, target: int, method: str) -> None:
-        """The method has no timers any more."""
+        """Remove the group of timers that call `method`, cancelling any that are still pending."""
         schedule = self._schedules[target]
         calls = schedule.calls.pop(method, None)
         if calls is None:
@@ -298,8 +307,12 @@ class Timers:
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
     def view(self, copies: "Copies | None" = None) -> tuple[Iterator[Timer], dict[int, int]]:
-        """The timers that will fire, in order of sequence, and when the repeating ones are due next, which is all that
-        changes in a timer."""
+        """Capture the pending timers for a snapshot.
+
+        Returns:
+            An iterator over the timers in order of sequence number, and the current due time of each repeating timer by
+            sequence number. The due time is the only field of a timer that can change later.
+        """
         methods = [calls for schedule in self._schedules.values() for calls in schedule.calls.values()]
         timers = [map(itemgetter(1), (copies.of if copies else copy_at_once)(each.waiting)) for each in methods]
         repeating = chain.from_iterable(each.waiting.values() for each in methods if each.repeats)
@@ -309,7 +322,7 @@ class Timers:
     def put(
         self, sequence: int, target: int, method: str, arguments: tuple[Any, ...], due: int, interval_ms: int
     ) -> Timer:
-        """A timer as it was or is to be; in order of sequence."""
+        """Insert a new or restored timer with the given sequence number. Calls must be in order of sequence number."""
         schedule = self._schedules.get(target)
         if schedule is None:
             schedule = self._schedules[target] = _Schedule()
@@ -331,27 +344,27 @@ class Timers:
 
 
 FREED_AT_ONCE: Final = 10_000
-"""Objects: some 1 ms of work."""
+"""The number of objects freed in one step, which takes about 1 ms."""
 
 
 class Remains:
-    """Containers that nothing else refers to, and that are freed little by little.
+    """Frees large, otherwise unreferenced containers incrementally.
 
-    Python frees an object as soon as nothing refers to it. For a million entries that takes a tenth of a second, for
-    which all wait. So who clears or deletes much leaves it here. Some of it is freed with each block, and some in each
-    turn of the server.
+    Python frees an object as soon as nothing refers to it. For a million entries, that blocks the process for a tenth
+    of a second. Code that clears or deletes a large container therefore passes it to this class, which frees a part of
+    it with each log block and each event-loop iteration.
     """
 
     def __init__(self) -> None:
         self._left: list[Any] = []
 
     def add(self, container: dict[Any, Any] | list[Any]) -> None:
-        """Take a dict or a list that the caller is about to forget."""
+        """Take ownership of a dict or list that the caller is about to drop, if it is too large to free in one step."""
         if len(container) > FREED_AT_ONCE:
             self._left.append(container)
 
     def free_some(self) -> bool:
-        """Free as many objects as one turn may. Returns whether there are more."""
+        """Free a bounded number of objects, and return whether any remain."""
         if not self._left:
             return False
         container = self._left[-1]
@@ -366,32 +379,37 @@ class Remains:
 
 
 COPIED_AT_ONCE: Final = 10_000
-"""Entries: less than 1 ms of work."""
+"""The number of dict entries copied in one step, which takes less than 1 ms."""
 
 
 def copy_at_once(entries: dict[Any, Any]) -> Iterator[tuple[Any, Any]]:
-    """The items of a dict as they are now, in the order in which they were added."""
+    """Copy a dict's items in one step, and return an iterator over the copy in insertion order."""
     return zip(tuple(dict.keys(entries)), tuple(dict.values(entries)), strict=True)
 
 
 class Copies:
-    """Copies of dicts, which are made little by little after they were asked for, and freed as they are read.
+    """Copies large dicts incrementally for a snapshot, and frees each copy as it is read.
 
-    The dicts must not change until `make` is through.
+    The dicts must not change until the iterator from `run_steps` is exhausted.
     """
 
     def __init__(self) -> None:
         self._making: list[Iterator[None]] = []
 
     def of(self, entries: dict[Any, Any]) -> Iterator[tuple[Any, Any]]:
-        """Ask for the items of a dict. To read them before `make` is through copies the rest at once."""
+        """Schedule a copy of a dict, and return an iterator over the copied items.
+
+        Reading the iterator before `run_steps` has finished completes the copy in one step.
+        """
         if len(entries) <= COPIED_AT_ONCE:
             return copy_at_once(entries)
         parts = deque[Iterator[tuple[Any, Any]]]()
 
         def make() -> Iterator[None]:
-            keys, values = iter(dict.keys(entries)), iter(dict.values(entries))  # an OrderedDict is ten times as slow
-            while some := tuple(islice(keys, COPIED_AT_ONCE)):  # the collector soon passes over tuples of plain things
+            # Use the methods of `dict`, because those of an OrderedDict are ten times slower.
+            keys, values = iter(dict.keys(entries)), iter(dict.values(entries))
+            # The garbage collector soon stops tracking tuples of plain values.
+            while some := tuple(islice(keys, COPIED_AT_ONCE)):
                 parts.append(zip(some, tuple(islice(values, COPIED_AT_ONCE)), strict=True))
                 yield None
 
@@ -404,5 +422,5 @@ class Copies:
         return chain.from_iterable(read())
 
     def make(self) -> Iterator[None]:
-        """Make them, a part with each step."""
+        """Return an iterator that performs the scheduled copies, one slice per step."""
         return chain.from_iterable(self._making)

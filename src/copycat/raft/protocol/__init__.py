@@ -1,1 +1,1 @@
-"""The protocol: what servers and clients send each other, and what a state machine sees."""
+"""The messages that servers and clients exchange, the log's entry formats, and the state machine interface."""

@@ -1,11 +1,11 @@
-"""The contents of a block of the log: items, each the batch of a session or an internal entry.
+"""The format of a log block's body, which is a sequence of items.
 
-The body of a block is a run of items. An item is a header of fixed size and an opaque blob. Followers that forward it,
-and leaders, read only the header; the blob is decoded when the entry is applied. An item takes `count` consecutive
-indices, one for each command of a batch.
+An item is either a batch of commands from one session or an internal entry. It consists of a fixed-size header and an
+opaque blob. The leader, and a follower that forwards the item, read only the header. The blob is decoded when the entry
+is applied. An item occupies `count` consecutive log indices, one for each command in the batch.
 
-Some blobs are read here: registrations of sessions, and the types and commands that all members have. Last stand small
-records that members exchange, and parts of snapshots.
+This module also decodes two kinds of blob: session registrations, and the state machine types and commands that all
+members support. It ends with small records that members exchange in handshakes, and with helper types for snapshots.
 
 Source: protocol §1.1, §5.1, §10.4; docs/decisions/0007-the-block-is-the-unit.md.
 """
@@ -22,43 +22,52 @@ from copycat.raft.protocol.levels import Level
 
 
 class BlockKind(enum.IntEnum):
-    """The kind of a block, which says what it holds. Ids are never reused; an unknown one halts the member (protocol
-    §5.7)."""
+    """The type of a log block, which determines the format of its body.
 
-    INITIALIZE = 1  # a new leader's first entry: its body is the configuration in force
-    ITEMS = 2  # a turn's items
-    CONFIGURE = 3  # a change of members: its body is the new configuration, in force as soon as it is appended
+    Ids are never reused. A member halts if it meets an unknown id (protocol §5.7).
+    """
+
+    INITIALIZE = 1  # a new leader's first entry, whose body is the active configuration
+    ITEMS = 2  # the items collected during one event-loop iteration
+    CONFIGURE = 3  # a new configuration, which takes effect as soon as it is appended
 
 
 class ItemKind(enum.IntEnum):
-    """The kind of one item. Ids are never reused; an unknown one halts the member (protocol §5.7)."""
+    """The type of an item within a log block.
 
-    COMMANDS = 1  # a session's batch: session, first sequence, ack, count and the commands' blob
+    Ids are never reused. A member halts if it meets an unknown id (protocol §5.7).
+    """
+
+    COMMANDS = 1  # a session's batch of commands, with its first sequence number, ack and count
     REGISTER = 2  # session 0; the blob is nonce, secret and timeout
-    KEEP_ALIVE = 3  # session 0; the blob is a run of (session, ack, event ack)
-    UNREGISTER = 4  # the session's own orderly end; the ack field is unused
-    EXPIRE = 5  # proposed by the leader; the ack field carries the last activity index it knew
-    TICK = 6  # time passes: fires due timers when nothing else is appended
-    TYPES = 7  # the blob names the state machine types every member can run; others cannot be created
+    KEEP_ALIVE = 3  # session 0; the blob is a sequence of (session, ack, event ack)
+    UNREGISTER = 4  # the client closed its session; the ack field is unused
+    EXPIRE = 5  # proposed by the leader; the ack field holds the last activity index that the leader saw
+    TICK = 6  # advances log time, so that timers fire when nothing else is appended
+    TYPES = 7  # the state machine types that all members support; no other type can be created
     CHECK = 8  # every replica hashes its state as it is after this block
-    LEVEL = 9  # the blob names levels, laid out as types are: in force from the next item on (protocol §7.3)
-    ACCESS = 10  # the blob says who did what with users and permissions, or whose a session is (protocol §5.10)
+    LEVEL = 9  # feature levels, encoded like TYPES, that apply from the next item on (protocol §7.3)
+    ACCESS = 10  # an admin command with its caller, or the owner of a session (protocol §5.10)
 
 
-COMMANDS: Final = int(ItemKind.COMMANDS)  # for what goes over every batch: to find a member of an enum takes long
+COMMANDS: Final = int(ItemKind.COMMANDS)  # a plain int for the hot path, because enum lookups are slow
 ITEM = Struct("<BQQQII")  # kind, session, first sequence, ack, count, blob length
 ITEM_BYTES = ITEM.size
 Item = tuple[int, int, int, int, int, bytes]
-"""One item of a block, its blob still closed: kind, session, first sequence, ack, count, blob."""
+"""One item of a block, with its blob not yet decoded: (kind, session, first sequence, ack, count, blob)."""
 
 
 def pack_item(kind: int, session: int, sequence: int, ack: int, count: int, blob: bytes) -> bytes:
-    """The bytes of one item."""
+    """Encode one item as its header followed by `blob`."""
     return ITEM.pack(kind, session, sequence, ack, count, len(blob)) + blob
 
 
 def iterate_items(body: bytes) -> Iterator[Item]:
-    """The items of a block's body, in order. Raises ProtocolError when a header does not fit its body."""
+    """Yield the items in the body of a log block, in order.
+
+    Raises:
+        ProtocolError: If an item's header or blob is truncated.
+    """
     read_header = ITEM.unpack_from
     at = 0
     end = len(body)
@@ -75,7 +84,7 @@ def iterate_items(body: bytes) -> Iterator[Item]:
 
 
 def count_of(body: bytes) -> int:
-    """Count the indices that the items of a body take."""
+    """Return the number of log indices that the items in a block's body occupy."""
     return sum(item[4] for item in iterate_items(body))
 
 
@@ -84,20 +93,22 @@ class End(enum.IntEnum):
 
     UNREGISTERED = 1
     EXPIRED = 2
-    UNKNOWN = 3  # to this server: it ended long ago, or never was
-    OVERFLOWED = 4  # more events were unacknowledged than a session may have
+    UNKNOWN = 3  # the server has no record of the session: it ended long ago, or never existed
+    OVERFLOWED = 4  # the session exceeded the limit on unacknowledged events
 
 
 KEEP_ALIVE = Struct("<QQQ")  # session, ack, event ack
 REGISTER = Struct("<16s16sI")  # nonce, secret, timeout in milliseconds
-CLIENT_LEVEL = Struct("<H")  # after a registration: in a client's frame, and from Level.EVENTS_IN_PARTS on in the log
-NAME_BYTES_MAX: Final = 64  # of a session's name, after that: in the log from Level.SESSION_NAMES on
+# The client's feature level follows the registration in its frame, and also in the log from Level.EVENTS_IN_PARTS on.
+CLIENT_LEVEL = Struct("<H")
+# The session's name follows the feature level. It is stored in the log from Level.SESSION_NAMES on.
+NAME_BYTES_MAX: Final = 64
 
 
 def client_level(registration: bytes, size: int) -> int:
-    """The level of Copycat's own that a client says it knows, after the `size` bytes of its registration.
+    """Return the feature level that a client announces after the first `size` bytes of its registration.
 
-    Earlier releases say nothing: 1.
+    Clients of earlier releases announce nothing, which means level 1.
     """
     if len(registration) < size + CLIENT_LEVEL.size:
         return Level.FIRST
@@ -106,39 +117,54 @@ def client_level(registration: bytes, size: int) -> int:
 
 
 def client_name(registration: bytes, size: int) -> bytes:
-    """Return what a client says its session is called, after the `size` bytes of its registration; b"" for nothing."""
+    """Return the session name from a registration whose fixed part has `size` bytes, or b"" if it has no name."""
     return registration[size + CLIENT_LEVEL.size :]
 
 
 SESSION_WINDOW = 8192
-"""How many commands a session may have without acknowledged results: part of what replicas compute, so no setting."""
+"""The maximum number of commands with unacknowledged results in one session.
+
+All replicas must use the same value, so it is not configurable.
+"""
 
 RESULTS_BYTES_MAX = 15 << 20
-"""The most that the results of one batch may be together, or, in parts, a single one, so that they fit a frame:
-likewise computed alike by all."""
+"""The maximum size of the results in one frame: all results of a batch, or one result if the batch is split.
+
+All replicas must use the same value.
+"""
 
 RESULTS_PART_BYTES = 64 << 10
-"""Of results in parts, each has about so much; a larger one is a part alone."""
+"""The target size of each part when a batch's results are split. A larger result forms a part of its own."""
 
 RESULTS_TOGETHER_MAX = 32 << 20
-"""The most that a batch returns in parts. Members keep it until the client has it. It may go through a follower, and
-the link there is given up when 64 MiB wait for it."""
+"""The maximum total size of a batch's results when they are split into parts.
+
+Members retain the results until the client acknowledges them. The results may also be relayed through a follower, whose
+connection is dropped once 64 MiB are queued for it.
+"""
 
 RESULT_BYTES_MAX: Final = RESULTS_TOGETHER_MAX // 2
-"""No batch returns a larger result. This exceeds RESULTS_BYTES_MAX, because in a batch of two that returns more than
-RESULTS_TOGETHER_MAX, each result may take its half."""
+"""An upper bound on the size of any single result.
+
+It exceeds RESULTS_BYTES_MAX, because each result may take half of RESULTS_TOGETHER_MAX in a batch of two commands that
+exceeds that total.
+"""
 
 TYPE = Struct("<HH")  # version, length of the name; then the name
 
 
 def pack_types(types: Iterable[tuple[str, int]]) -> bytes:
-    """A set of state machine types, (name, version) each."""
+    """Encode state machine types, given as (name, version) pairs."""
     named = [(name.encode(), version) for name, version in types]
     return b"".join(TYPE.pack(version, len(name)) + name for name, version in named)
 
 
 def unpack_types(blob: bytes) -> list[tuple[str, int]]:
-    """Unpack what `pack_types` packed. Raises ProtocolError."""
+    """Decode the (name, version) pairs that `pack_types` encoded.
+
+    Raises:
+        ProtocolError: If the blob is malformed.
+    """
     types: list[tuple[str, int]] = []
     at = 0
     try:
@@ -154,45 +180,49 @@ def unpack_types(blob: bytes) -> list[tuple[str, int]]:
 
 
 Recorded = tuple[str, int]
-"""A type that may be created, or a command that the classes of all members have, as the log keeps it.
+"""A state machine type or command that all members support, as a (name, number) pair recorded in the log.
 
-A class that lacks a command would pass over its calls when the log is replayed, and their effects would be gone without
-a word. Also a client can send numbers that no class ever had, and these must not stop a member. So members announce the
-commands of their classes with the types, and the leader records what all have. A member that meets a call of a recorded
-command, and lacks it, halts.
+If a member's class lacked a command, the member would skip calls to it when replaying the log, and silently lose their
+effects. But it cannot halt at every unknown command either, because a client can send ids that no class ever had.
+Members therefore announce the commands of their classes along with the types, and the leader records those that all
+members have. A member halts if it meets a call to a recorded command that it lacks.
 
-A recorded command looks like a type: `acme.bank 1: deposit()` for version 1, and its number in the place of a type's
-version. Members of releases up to 0.3 announce none. While there is one, nothing but types is recorded.
+A command is encoded like a type. Its name has the form `acme.bank 1: deposit()` for version 1, and its operation id
+takes the place of the type's version. Members of releases up to 0.3 announce no commands. While there is such a member,
+only types are recorded.
 
-A class may get another method, or a method another parameter, with a default. A member that does not know it yet could
-not do the call, and the others would continue without it. So members also announce how many arguments each method
-takes, as in `acme.bank 1: deposit with 2 arguments()`. A call that not all can do is refused by every member.
+A class may gain a method, or a method may gain a parameter with a default. A member that does not have it yet could not
+execute the call, and would diverge from the others. Members therefore also announce how many arguments each method
+accepts, as in `acme.bank 1: deposit with 2 arguments()`. Every member refuses a call that some member cannot execute.
 
 Source: protocol §4.3.
 """
 
 RECORDS: Final = ("copycat 1: record()", 1)
-"""Announced with other commands by members that know what these are."""
+"""A pseudo-command that a member announces to show that it supports recording commands in the log."""
 
 _CALL: Final = re.compile(r"(.*) \d+: .* with (\d+) arguments\(\)", re.DOTALL)
 
 
 def recorded_command(type_name: str, version: int, name: str, operation_id: int) -> Recorded:
-    """A command that state machines of this type have in this version.
+    """Return the capability stating that a version of a state machine type has the given command.
 
     Args:
-        name: what the log knows it by.
+        name: The command's name in the log.
     """
     return f"{type_name} {version}: {name}()", operation_id
 
 
 def recorded_call(type_name: str, version: int, name: str, operation_id: int, count: int) -> Recorded:
-    """Return the record of that command with so many arguments."""
+    """Return the capability stating that a state machine's command accepts `count` arguments."""
     return recorded_command(type_name, version, f"{name} with {count} arguments", operation_id)
 
 
 def counts_of(recorded: Iterable[Recorded]) -> dict[str, dict[int, set[int] | None]]:
-    """By type and command: how many arguments all members take; None for a command of which no member tells."""
+    """Return the argument counts that all members accept, by type name and operation id.
+
+    The value is None for a command whose argument counts no member has announced.
+    """
     found: dict[str, dict[int, set[int] | None]] = {}
     for name, operation_id in recorded:
         if call := _CALL.fullmatch(name):
@@ -205,27 +235,28 @@ def counts_of(recorded: Iterable[Recorded]) -> dict[str, dict[int, set[int] | No
 
 
 def is_call(recorded: Recorded) -> bool:
-    """Whether it says how many arguments a command takes."""
+    """Return whether a recorded capability states how many arguments a command accepts."""
     return _CALL.fullmatch(recorded[0]) is not None
 
 
 def is_command(recorded: Recorded) -> bool:
-    """Whether it is a command, and no type."""
+    """Return whether a recorded capability describes a command rather than a state machine type."""
     return ": " in recorded[0] and recorded[0].endswith("()")
 
 
 def name_of_recorded(recorded: Iterable[Recorded], type_name: str, version: int, operation_id: int) -> str:
-    """Return what the log knows the command by; "" if not every member had it."""
+    """Return the name under which a command is recorded in the log, or "" if not every member had the command."""
     begin = f"{type_name} {version}: "
     names = (name for name, number in recorded if number == operation_id and name.startswith(begin))
     return min((name[len(begin) : -len("()")] for name in names if name.endswith("()")), key=len, default="")
 
 
 def to_record(known: Sequence[Iterable[Recorded]], recorded: Iterable[Recorded]) -> list[Recorded]:
-    """Return what the log is to say when members have announced `known`, sorted.
+    """Return the sorted types and commands to record in the log, given those that each member has `announced`.
 
-    A type is there while all members can run it. So is a command at first, and then for as long as any has it: who
-    lacks it is to halt at its next call, and not to compute something else than the others.
+    A type is recorded while all members support it. A command is first recorded when all members support it, and stays
+    recorded as long as any member does. A member that has lost the command then halts at its next call instead of
+    diverging.
     """
     anywhere = set[Recorded]().union(*known)
     common = anywhere.intersection(*known)
@@ -235,13 +266,13 @@ def to_record(known: Sequence[Iterable[Recorded]], recorded: Iterable[Recorded])
 
 
 class MemberStart(NamedTuple):
-    """One start of a member: its number, counted in its directory, and a mark drawn at random.
+    """One start of a member's process, identified by a start counter from its data directory and a random mark.
 
-    Members tell each other their starts in their hellos, so that they notice a copy of an older directory.
+    Members exchange their starts in the handshake, in order to detect a rolled-back data directory.
 
-    A member that is started from a copy of its directory counts on from the number in the copy. Others have seen that
-    number already, perhaps with another mark. The member then takes a number above the latest one that they know; the
-    mark stays that of the process.
+    A member that starts from a copy of its directory continues counting from the number in the copy. Its peers have
+    already seen that number, perhaps with a different mark. The member then switches to a number above the latest one
+    that they know, and keeps its mark.
 
     Source: protocol §2.8, §10.7.
     """
@@ -250,29 +281,31 @@ class MemberStart(NamedTuple):
     mark: bytes
 
     def supersedes(self, other: "MemberStart") -> bool:
-        """Whether the process of `other` cannot be the latest any more."""
+        """Return whether this start proves that `other` is not the member's latest start."""
         return self.number >= other.number and self != other
 
     def conflicts_with(self, history: Iterable["MemberStart"]) -> bool:
-        """Whether `history` has another start with this number, which proves that one of the two ran on a copy.
+        """Return whether `history` has a different start with the same number.
 
-        A number that is missing from `history` proves nothing, so a history can always be shortened safely.
+        A conflict proves that one of the two starts used a copy of the data directory. A number that is missing from
+        `history` proves nothing, so a history can always be shortened safely.
         """
         return any(start.number == self.number and start.mark != self.mark for start in history)
 
 
 OWN_STARTS_MAX: Final = 512
-"""The most earlier starts that a member keeps of itself. Each takes 13 bytes in its metadata and in its hello."""
+"""The maximum length of a member's own start history. Each start takes 13 bytes in its metadata and handshake."""
 
 PEER_STARTS_MAX: Final = 32
-"""The most earlier starts that a member keeps of each other member."""
+"""The maximum length of the start history that a member stores for each peer."""
 
 
 def append_start(history: Sequence[MemberStart], start: MemberStart, limit: int) -> tuple[MemberStart, ...]:
-    """Return `history` with `start` at its end, and with at most `limit` starts.
+    """Return `history` with `start` appended, and with at most `limit` starts.
 
-    A full history loses a start from its middle. The oldest starts identify a copy that was started very often. The
-    newest identify a copy of a directory that had been started very often.
+    A full history drops a start from the middle, because both ends are needed. The oldest starts expose a copied
+    directory that has been started many times since the copy. The newest starts expose a copy of a directory that had
+    been started many times before.
     """
     if len(history) < limit:
         return (*history, start)
@@ -280,8 +313,14 @@ def append_start(history: Sequence[MemberStart], start: MemberStart, limit: int)
 
 
 class Acknowledged(NamedTuple):
-    """The acknowledgement of a member to the sender of a hello: in `term`, that everything up to `match_index` is
-    durable in its log, and whether it voted for the sender. Earlier terms are left out. Of a leader, appends say it.
+    """The latest acknowledgement that one member has received from another, used to detect rolled-back directories.
+
+    Only the latest term is retained. A leader's appends count as acknowledgements of its own durable index.
+
+    Attributes:
+        term: The term of the acknowledgement.
+        match_index: The index up to which the acknowledging member's log was durable.
+        voted: Whether the acknowledging member voted for the receiver in `term`.
     """
 
     term: int
@@ -290,14 +329,13 @@ class Acknowledged(NamedTuple):
 
 
 NOT_YET: Final[list[Any]] = []
-"""In the place of a record of a snapshot that is still being made: so that who asks for it can do something else
-meanwhile."""
+"""A sentinel yielded in place of a snapshot record that is not ready yet, so that the consumer can do other work."""
 
 
 class Pieces(NamedTuple):
-    """[name, bytes] as a machine's part of a snapshot, with the bytes in pieces.
+    """A `[name, bytes]` part of a state machine's snapshot whose bytes are held as a list of fragments.
 
-    Large parts are made in many steps, and their pieces are never joined.
+    A large part is encoded incrementally, and its fragments are never joined in memory.
     """
 
     name: str

@@ -7,15 +7,15 @@ from typing import Any, TypedDict
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Problem:
-    """Something wrong with a member, or with its cluster as that member sees it.
+    """A problem with a member, or with the cluster as that member sees it.
 
     Attributes:
-        name: a fixed word, such as "slow_disk".
-        text: what is wrong, for people.
-        todo: what to do about it.
-        runbook: the part of the docs that has more.
-        since_ms: when it began, in milliseconds since 1970.
-        seems_over: it is gone, and is kept for a while in case it returns.
+        name: A stable identifier, such as "slow_disk".
+        text: A human-readable description.
+        todo: The recommended action.
+        runbook: The section of the documentation that has more details.
+        since_ms: When the problem started, in milliseconds since 1970.
+        seems_over: Whether the problem has cleared. It stays listed for a while in case it recurs.
     """
 
     name: str
@@ -32,10 +32,10 @@ class Health:
     """The health of a process, for supervisors and load balancers.
 
     Attributes:
-        live: a restart would not help. This stays true while other members are missing.
-        ready: this process can serve reads and writes.
-        why_not: the reason when `live` or `ready` is false.
-        problems: what is wrong, the worst first.
+        live: False only if restarting the process would help. It stays true while other members are unavailable.
+        ready: Whether this process can serve reads and writes.
+        why_not: The reason why `live` or `ready` is false.
+        problems: The current problems, most severe first.
     """
 
     live: bool
@@ -45,8 +45,11 @@ class Health:
 
     @classmethod
     def of(cls, status: Mapping[str, Any]) -> "Health":
-        """Return the health of a program that goes by the server that says this of itself. That may be of another
-        release, or tell only what every caller may know. Whatever is wrong there, this program lives."""
+        """Derive a client program's health from the `status` of the server that it uses.
+
+        The status may come from another release, or contain only the fields that every caller may see. `live` is always
+        true, because restarting the client cannot fix the server.
+        """
         why_not = status.get("why_not_ready", None if status["leader"] else "no leader is known")
         known = Problem.__dataclass_fields__
         problems = [
@@ -57,7 +60,7 @@ class Health:
 
 
 class ProblemFields(TypedDict):
-    """A `Problem` as plain values."""
+    """A `Problem` as a dict of plain values."""
 
     name: str
     member: str
@@ -69,7 +72,7 @@ class ProblemFields(TypedDict):
 
 
 class IncidentFields(TypedDict):
-    """Something that has happened, as plain values."""
+    """A past incident in a member's status, as a dict of plain values."""
 
     time_ms: int
     name: str
@@ -78,10 +81,10 @@ class IncidentFields(TypedDict):
 
 
 class ClusterStatus(TypedDict):
-    """The dict of `Copycat.status`, with the fields of `copycat.raft.Status`.
+    """The dict that `Copycat.status` returns, with the fields of `copycat.raft.Status`.
 
-    Where permissions are on, users who may not administer get only `id`, `role`, `term` and `leader`. Servers of
-    earlier releases leave out the fields that they do not have.
+    If permissions are on, users without the right to administer get only `id`, `role`, `term` and `leader`. Servers of
+    earlier releases omit the fields that they do not have.
     """
 
     id: str
@@ -126,8 +129,7 @@ class ClusterStatus(TypedDict):
 
 
 def said_together(texts: Iterable[str]) -> str:
-    """Join what several members say of one problem into one sentence: each thing once, and the words in front of it,
-    too."""
+    """Join several members' descriptions of one problem, omitting duplicates and repetitions of the leading label."""
     first, *others = dict.fromkeys(texts)
     label = f"{first.partition(': ')[0]}: "
     return "; ".join([first, *(each.removeprefix(label) for each in others)])

@@ -1,12 +1,14 @@
-"""Levels: how members of different releases agree on the behaviour of entries.
+"""Feature levels, by which members of different releases agree on how log entries behave.
 
-If two members computed different results from one entry, their states would differ. So a change of behaviour waits
-until every member can do it, and begins at one index everywhere. A level is a number under a name: OWN, or a type of
-state machine. Each begins at 1 and only grows. Members announce in their hellos how far they can go. The leader logs a
-raise when all can, and it is in force from the next item on.
+If two members computed different results from one entry, their states would diverge. A change of behaviour therefore
+waits until every member supports it, and starts at the same log index everywhere. There is one level for Copycat itself
+(named `CORE_LEVEL_NAME`), and one for each state machine type. Each level starts at 1 and only increases. Members
+announce their highest supported levels in the handshake. Once all members support a higher level, the leader appends it
+to the log, and it takes effect from the next item on.
 
-Code that depends on Copycat's own level compares it with the names here. Old branches stay while data of their time can
-be opened, and must give the same results, events, timers and state.
+Code that depends on Copycat's feature level compares it with the members of `Level`. The branch for an old level must
+stay for as long as data written at that level can be opened, and must produce the same results, events, timers and
+state.
 
 Source: protocol §7.3.
 """
@@ -19,53 +21,55 @@ OWN: Final = "copycat"
 
 
 class Level(enum.IntEnum):
-    """Copycat's own: one line for each change. Numbers that were released never move."""
+    """Copycat's feature levels, one for each change to replicated behaviour. Released numbers never change."""
 
-    FIRST = 1  # what commit d370359 does
-    REFUSALS_MARKED = 2  # kept results tell what was refused before it began from what the state machine raised
-    RESULTS_AS_RETURNED = 3  # of a state machine without resources: what it changes later is not in them
-    EVENTS_IN_PARTS = 4  # what one index publishes ends no session of a client that takes it in parts
-    DEPTH_LIMITED = 5  # results and events that not every Python could read are refused, and halt no member
-    GAPS_TOLD = 6  # a client that does not keep up misses events that may be missed, gets a GAP, and keeps its session
-    ACCESS = 7  # the log may say who calls, and what users may do
-    TOGETHER = 8  # the catalog has operations of several state machines done at one index, all or none
-    SESSION_NAMES = 9  # the log says what sessions are called, and may say that one is not to live on
-    MEMORY_TOLD = 10  # a client learns at once, not when its time is up, that its command finds no memory
-    LISTENERS_TOLD = 11  # a listener that may no longer read gets a GAP that says so, for what it does not hear
-    BACKUP_RIGHT = 12  # users can be given the right to take backups, and no other to administer
-    QUOTAS = 13  # the log may say how much a user or a path may take
-    RESULTS_IN_PARTS = 14  # what a batch has returned is kept and sent in parts, and none is lost because of the others
-    LEFT_HEAR_NOTHING = 15  # a session that is left hears nothing more, also once its user has the right again
-    SESSIONS_LEARN = 16  # a registration that is repeated gives an old session what its client knows by now
-    ETCD_STAYS_CLOSED = 17  # clients of etcd still need a right when the last one at their keys was taken away
-    TIMERS_IN_PARTS = 18  # a block fires so many timers at most; those that are left fire with the next blocks
-    METRICS_RIGHT = 19  # users can be given the right to read metrics, which shows them nothing else
+    FIRST = 1  # the behaviour of commit d370359
+    REFUSALS_MARKED = 2  # stored failures distinguish a refusal from an exception in the state machine
+    RESULTS_AS_RETURNED = 3  # a single state machine's results are encoded before later commands change them
+    EVENTS_IN_PARTS = 4  # large event batches are split, instead of ending the session of a capable client
+    DEPTH_LIMITED = 5  # results and events nested too deeply for some Pythons are refused, and halt no member
+    GAPS_TOLD = 6  # a slow client drops droppable events, receives a GAP, and keeps its session
+    ACCESS = 7  # the log can record callers and permissions
+    TOGETHER = 8  # the catalog supports atomic operations across several state machines
+    SESSION_NAMES = 9  # the log records session names, and an administrator can end a session
+    MEMORY_TOLD = 10  # a client is notified of a refusal for lack of memory at once, instead of timing out
+    LISTENERS_TOLD = 11  # a listener that lost the right to read receives a flagged GAP in place of events
+    BACKUP_RIGHT = 12  # users can be granted the right to take backups without the right to administer
+    QUOTAS = 13  # the log can record quotas for users and paths
+    RESULTS_IN_PARTS = 14  # a batch's results are stored and sent in parts, so none fails because of the others
+    LEFT_HEAR_NOTHING = 15  # an evicted session receives no more events, even if its user regains the right
+    SESSIONS_LEARN = 16  # a repeated registration raises an existing session to its client's current level
+    ETCD_STAYS_CLOSED = 17  # etcd clients still need a right after the last grant on their keys is revoked
+    TIMERS_IN_PARTS = 18  # a block fires a limited number of timers; the rest fire with later blocks
+    METRICS_RIGHT = 19  # users can be granted the right to read metrics and nothing else
     REVOCATIONS_KEPT = 20  # revoking a serial number for a second user keeps it revoked for the first
 
 
 NEWEST = max(Level)
-"""How far this release can go."""
+"""The highest feature level that this release supports."""
 
 
 def above_first(levels: Mapping[str, int]) -> dict[str, int]:
-    """Return what is worth saying of these, in order of name: a missing level is 1."""
+    """Return the feature levels that are above 1, sorted by name. An omitted level implicitly means 1."""
     return {name: level for name, level in sorted(levels.items()) if level > Level.FIRST}
 
 
 def within(levels: Mapping[str, int], level_max: int) -> dict[str, int]:
-    """These, none beyond `level_max`; 0: as they are."""
+    """Return `levels` with each level capped at `level_max`. A `level_max` of 0 means no cap."""
     return {name: min(level, level_max or level) for name, level in levels.items()}
 
 
 def why_unfit(
     member: str, in_force: Mapping[str, int], levels: Mapping[str, int], types: Sequence[tuple[str, int]] = ()
 ) -> str:
-    """Explain why `member`, which can go up to `levels`, cannot go on at those in force, and what to do; "" when it
-    can.
+    """Return an error message if `member` does not support the cluster's active feature levels, otherwise "".
 
     Args:
-        types: the (name, version) of each type of state machine it runs; none for one that does not say. A type that it
-            lacks is left out here: it can have no resource of it, and is stopped when it meets one.
+        active_levels: The feature levels that are active in the cluster, by name.
+        levels: The highest feature levels that the member supports, by name.
+        types: The (name, version) of each state machine type that the member runs, or nothing if it did not report
+            them. The level of a type that the member lacks is ignored, because the member cannot have a resource of
+            that type, and halts if it meets one.
     """
     known = {**dict(sorted(types)), **levels}
     for name, level in sorted(in_force.items()):

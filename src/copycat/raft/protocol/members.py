@@ -1,7 +1,7 @@
-"""The members of a cluster: the id and the address of each, the hello with which they meet, and their list in the log.
+"""Member ids and addresses, the handshake message, and the cluster configuration as the log stores it.
 
-A member is written `id=host:port`. Lists of members are read from text, and kept as a `Configuration`, of which the
-changes that can be asked for make another one.
+The text form of a member is `id=host:port`. A `Configuration` is immutable, and each membership change produces a new
+one.
 
 Source: protocol §2, §8.1, §10.4, §10.7.
 """
@@ -24,9 +24,12 @@ _ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:\[\]#-]*")
 
 @dataclass(frozen=True, slots=True, order=True)
 class Member:
-    """One member: `id` is stable for its life (at most 64 bytes), `host:port` is where it is dialled today.
+    """The id and network address of a cluster member.
 
-    Raises ConfigurationError for an empty or malformed id or host, or a port outside 1 to 65535.
+    The `id` has at most 64 bytes and never changes. The `host` and `port` are the member's current address.
+
+    Raises:
+        ConfigurationError: If the id or host is empty or malformed, or the port is outside 1 to 65535.
     """
 
     id: str
@@ -34,19 +37,20 @@ class Member:
     port: int
 
     def __post_init__(self) -> None:
-        if self.id != self.address:  # which stands for an id where a client names servers
+        # In a client's list of servers, an address may stand in for the id.
+        if self.id != self.address:
             check_id(self.id)
         if not self.host or not 0 < self.port < 65536:
             raise ConfigurationError(f"member {self.id!r} has no usable address: {self.host!r}:{self.port!r}")
 
     @property
     def address(self) -> str:
-        """`host:port`, with an IPv6 host in brackets."""
+        """The address as `host:port`, with an IPv6 host in brackets."""
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
     @property
     def endpoint(self) -> Address:
-        """The address that a transport dials."""
+        """The address as an `Address` that a transport can connect to."""
         return Address(self.host, self.port)
 
     def __str__(self) -> str:
@@ -54,9 +58,10 @@ class Member:
 
     @classmethod
     def parse(cls, text: str) -> "Member":
-        """Read `id=host:port` or `host:port`; without an id the address itself is the id.
+        """Parse `id=host:port` or `host:port`. Without an id, the address serves as the id.
 
-        Raises ConfigurationError saying what was read and what is expected.
+        Raises:
+            ConfigurationError: If `text` has neither form.
         """
         scheme, url, rest = text.strip().partition("://")
         if url:
@@ -73,7 +78,7 @@ class Member:
 
 
 def check_id(name: str) -> None:
-    """Raise ConfigurationError for what is no id of a member."""
+    """Raise ConfigurationError if `name` is not a valid member id."""
     if not _ID.fullmatch(name) or len(name.encode()) > MEMBER_ID_BYTES_MAX:
         raise ConfigurationError(
             f"member id {name!r} is not usable: give 1 to {MEMBER_ID_BYTES_MAX} letters, digits or '._:-', "
@@ -82,15 +87,16 @@ def check_id(name: str) -> None:
 
 
 ALONE = Member("node-1", "local", 2)
-"""The member of a cluster of one, which no other dials."""
+"""The only member of a single-member cluster that has no network address."""
 
 NO_ADDRESS = "this replica was opened without an address and reaches no other: give id= and members=, as the others do"
 
 
 def parse_members(members: str | Iterable[str | Member]) -> tuple[Member, ...]:
-    """Read a member list given as one comma-separated text, as strings, or as Members; sorted by id.
+    """Parse a comma-separated string, or an iterable of strings or Members, into Members sorted by id.
 
-    Raises ConfigurationError for an empty list, a duplicate id or a duplicate address.
+    Raises:
+        ConfigurationError: If the list is empty, or has a malformed member, a duplicate id or a duplicate address.
     """
     parsed = _parse(members.split(",") if isinstance(members, str) else members)
     for each in parsed:
@@ -99,8 +105,11 @@ def parse_members(members: str | Iterable[str | Member]) -> tuple[Member, ...]:
 
 
 def parse_servers(members: str | Iterable[str | Member]) -> tuple[Member, ...]:
-    """Read a list for a client, as `parse_members` does, but take no IPv6 address without brackets: its last part may
-    be a port. Raises ConfigurationError.
+    """Parse a client's list of servers, in the same forms as `parse_members`.
+
+    Raises:
+        ConfigurationError: If the list is invalid, or has an IPv6 address without brackets, whose last group could be
+            mistaken for a port.
     """
     parts = members.split(",") if isinstance(members, str) else [*members]
     for text in (part.strip() for part in parts if isinstance(part, str)):
@@ -121,37 +130,42 @@ def _parse(parts: Iterable[str | Member]) -> tuple[Member, ...]:
     return tuple(sorted(parsed))
 
 
-PROTOCOL_VERSIONS = (1, 1)  # lowest and highest this code speaks
+PROTOCOL_VERSIONS = (1, 1)  # the lowest and highest supported version
 
 
 class Hello(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The hello with which each side introduces itself when a connection opens (protocol §2.5).
+    """The handshake message that each side sends when a connection opens (protocol §2.5).
 
     Attributes:
-        role: "member" or "client". Clients leave the member's fields empty.
-        cluster_id: empty until the cluster has formed.
-        incarnations: of the cluster's members; until it has formed, of those that the sender hears, and its own.
-        would_form: until then, the id of the cluster that the sender is ready to form; empty while it knows none.
-        members: the ids this member was started with, sorted; compared while forming.
-        learners: those of `members` that have no vote. Releases before 0.10 do not tell.
-        removed: the receiver, if it has left the cluster. Earlier releases name all that have left.
-        list_index: that of the log's entry with the list of members that the sender goes by; -1 for none, or not told.
-        versions: lowest and highest protocol version spoken.
-        types: the (name, version) of every state machine type this member can run, and their commands: see
-            `entries.Recorded`.
-        begins_with: the digest of the state a restored member begins with; compared while forming.
-        lives: the latest start of each member that the sender knows of, its own among them.
-        earlier_starts: starts before those in `lives`, by member; see `Identity.earlier_starts`. Releases up to 0.9
+        role: "member" or "client". A client leaves the fields that describe a member empty.
+        cluster_id: The id of the cluster, or empty until the cluster has formed.
+        incarnations: The incarnation (the id of the data directory) of each member. Until the cluster has formed, it
+            covers only the sender and the members that the sender can hear.
+        would_form: Until the cluster has formed, the id of the cluster that the sender is ready to form, or empty if
+            there is none yet.
+        members: The sorted member ids that the sender was started with. Members compare them while the cluster forms.
+        learners: The ids in `members` that have no vote. Releases before 0.10 do not send this field.
+        removed: The receiver's id, if the receiver has been removed from the cluster. Earlier releases list all removed
+            members.
+        list_index: The log index of the sender's active configuration, or -1 if there is none or it is not reported.
+        versions: The lowest and highest protocol version that the sender supports.
+        types: The (name, version) of every state machine type that the sender supports, and their commands. See
+            `entries.Capability`.
+        begins_with: The digest of the initial state of a member that was restored from a backup. Members compare it
+            while the cluster forms.
+        lives: The latest known start of each member, including the sender.
+        earlier_starts: The starts before those in `lives`, by member. See `Identity.earlier_starts`. Releases up to 0.9
             neither send nor read them.
-        vouched: what each member has acknowledged to the sender, or, as its leader, said to have on disk.
-        places: the address of each member as the sender knows it, and its own as it is now.
-        credentials: opaque; for a later authenticator.
-        levels: the highest that this member can go to, by name, see `levels.Level`; 1 for those that are missing.
-        level_max: while it is not 0, this member wants no level to be raised beyond it.
-        parts: whether the sender takes large frames in parts, see `io.transport.frame`.
-        reads_held: whether it reads appends that say how much the leader has on its own disk.
-        log_end: the term and index of the last entry of a sender that could be elected; zeros for not told.
-        wall_ms: what the sender's clock shows, in milliseconds since 1970; 0 for not told.
+        vouched: Each member's latest acknowledgement to the sender, or the durable index that it reported as the
+            sender's leader.
+        places: The address of each member as the sender knows it, including the sender's current address.
+        credentials: Opaque bytes, reserved for a future authenticator.
+        levels: The highest feature levels that the sender supports, by name. An omitted level is 1. See `levels.Level`.
+        level_max: The limit beyond which the sender wants no feature level to be raised, or 0 for no limit.
+        parts: Whether the sender accepts large frames split into parts. See `io.transport.frame`.
+        reads_held: Whether the sender can decode appends that include the leader's durable index.
+        log_end: The term and index of the sender's last entry if the sender is electable, otherwise zeros.
+        wall_ms: The sender's wall clock in milliseconds since 1970, or 0 if it is not reported.
     """
 
     role: str
@@ -184,12 +198,16 @@ _decode_hello = msgspec.msgpack.Decoder(Hello).decode
 
 
 def encode_hello(hello: Hello) -> bytes:
-    """The bytes of a hello."""
+    """Encode a handshake message as MessagePack."""
     return msgspec.msgpack.encode(hello)
 
 
 def decode_hello(data: bytes) -> Hello:
-    """Read a hello. Raises ProtocolError when the bytes are not one."""
+    """Decode a handshake message.
+
+    Raises:
+        ProtocolError: If the data is malformed.
+    """
     try:
         return _decode_hello(data)
     except UNREADABLE as error:
@@ -197,7 +215,11 @@ def decode_hello(data: bytes) -> Hello:
 
 
 def agree_version(ours: tuple[int, int], theirs: tuple[int, int]) -> int:
-    """The highest protocol version both speak. Raises HandshakeError naming both ranges when there is none."""
+    """Return the highest protocol version that lies in both sides' ranges.
+
+    Raises:
+        HandshakeError: If the ranges do not overlap.
+    """
     version = min(ours[1], theirs[1])
     if version < max(ours[0], theirs[0]):
         raise HandshakeError(
@@ -207,28 +229,32 @@ def agree_version(ours: tuple[int, int], theirs: tuple[int, int]) -> int:
 
 
 FORMER_MAX = 8
-"""Addresses of a member that has moved which are remembered as left: more than arguments of old are about."""
+"""The maximum number of former addresses remembered for a member that has moved.
+
+It is more than outdated command-line arguments are likely to need.
+"""
 
 REMOVED_MAX = 1000
-"""Ids that are kept of those that have left: 64 KiB at most, where an entry may have 1 MiB. After so many removals
-what one of them acknowledged counts no more; if it returns, it is refused all the same, by the age of its list.
+"""The maximum number of ids of removed members that a configuration retains.
+
+They take at most 64 KiB of the 1 MiB that an entry may have. After this many removals, a removed member's
+acknowledgements no longer count. If that member returns, it is still refused, because its configuration is too old.
 """
 
 
 class Configuration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The members of a cluster, as an entry of the log has them.
+    """The cluster configuration as it is stored in a log entry.
 
-    `members` vote, `passive` ones do not; both in text form, sorted by id.
-
-    A leader's first entry has the present configuration, and each change is an entry with the new one. A configuration
-    also lists the ids of the latest members that have left. These do not return, because a member may still count what
-    they once acknowledged.
+    A leader's first entry repeats the current configuration, and each membership change appends a new one. The id of a
+    removed member cannot be reused, because another member may still count its old acknowledgements.
 
     Attributes:
-        removed: the ids that have left last, in that order. A list of more than REMOVED_MAX, as earlier releases make
-            them, is shortened by the next removal.
-        incarnations: of every member, by id.
-        former: the latest addresses that a member has left, by id, newest last.
+        members: The voters as `id=host:port`, sorted by id.
+        passive: The learners as `id=host:port`, sorted by id.
+        removed: The ids of the most recently removed members, oldest first. Earlier releases may have written more than
+            REMOVED_IDS_MAX, in which case the next removal shortens the list.
+        incarnations: The incarnation (the id of the data directory) of every member, by member id.
+        former: The most recent former addresses of each member, by member id, newest last.
     """
 
     cluster_id: bytes
@@ -244,15 +270,16 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
     @property
     def passive_members(self) -> list[Member]:
+        """The learners: members that replicate the log but have no vote."""
         return [Member.parse(text) for text in self.passive]
 
     @property
     def all_members(self) -> list[Member]:
-        """In order of id."""
+        """The voters and learners, sorted by id."""
         return sorted([*self.active_members, *self.passive_members])
 
     def never_had(self, name: str) -> bool:
-        """Whether it is certain that this id is no member, and has never been one."""
+        """Return whether `name` is certainly not the id of a current or former member."""
         known = [*(member.id for member in self.all_members), *self.removed]
         return name not in known and len(self.removed) < REMOVED_MAX
 
@@ -260,7 +287,11 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         return msgspec.msgpack.encode(self)
 
     def added(self, member: Member, incarnation: bytes) -> "Configuration":
-        """With a member more, that has no vote yet. Raises ConfigurationError that says what to do instead."""
+        """Return the configuration with `member` added as a learner, or unchanged if it is already a member.
+
+        Raises:
+            ConfigurationError: If the id was removed or belongs to another incarnation, or the address is taken.
+        """
         known = {each.id: each for each in self.all_members}
         if member.id in self.removed:
             raise ConfigurationError(
@@ -280,8 +311,9 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         )
 
     def moved(self, places: Mapping[str, Member]) -> "Configuration":
-        """With members where `places` has them; as it is, if they are there. Two are never at one address: then no
-        member moves.
+        """Return the configuration with the members' addresses updated from `addresses`.
+
+        The configuration is returned unchanged if no address differs, or if two members would share an address.
         """
         known = {each.id: each for each in self.all_members}
         left = {name: known[name] for name, place in places.items() if name in known and known[name] != place}
@@ -299,14 +331,22 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         )
 
     def promoted(self, name: str) -> "Configuration":
-        """With a vote for `name`; as it is, if it has one. Raises ConfigurationError."""
+        """Return the configuration with the learner `name` promoted to a voter. An existing voter stays as it is.
+
+        Raises:
+            ConfigurationError: If there is no such member.
+        """
         self._require(name)
         moved = [each for each in self.passive_members if each.id == name]
         passive = [each for each in self.passive_members if each.id != name]
         return self._with(active=[*self.active_members, *moved], passive=passive)
 
     def demoted(self, name: str) -> "Configuration":
-        """Without the vote of `name`; as it is, if it has none. Raises ConfigurationError."""
+        """Return the configuration with the voter `name` demoted to a learner. An existing learner stays as it is.
+
+        Raises:
+            ConfigurationError: If there is no such member, or it is the only voter.
+        """
         self._require(name)
         self._require_another_vote(name)
         moved = [each for each in self.active_members if each.id == name]
@@ -314,7 +354,11 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         return self._with(active=active, passive=[*self.passive_members, *moved])
 
     def without(self, name: str) -> "Configuration":
-        """Without `name`, for good; as it is, if it has left already. Raises ConfigurationError."""
+        """Return the configuration with the member `name` permanently removed, or unchanged if it already was.
+
+        Raises:
+            ConfigurationError: If there is no such member, or it is the only voter.
+        """
         if name in self.removed:
             return self
         self._require(name)
@@ -357,20 +401,23 @@ class Configuration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
 
 class Change(enum.StrEnum):
-    """The changes that can be asked for."""
+    """The types of membership change that a client can request."""
 
-    ADD = "add"  # as a member without a vote
-    PROMOTE = "promote"  # give it a vote
-    DEMOTE = "demote"  # take its vote
-    REMOVE = "remove"  # for good
-    TRANSFER = "transfer"  # let it lead; changes no configuration
+    ADD = "add"  # add a learner
+    PROMOTE = "promote"  # make a learner a voter
+    DEMOTE = "demote"  # make a voter a learner
+    REMOVE = "remove"  # remove a member permanently
+    TRANSFER = "transfer"  # transfer leadership, which leaves the configuration unchanged
 
 
 class ChangeRequest(msgspec.Struct, frozen=True):
-    """`member` is an id; to add one, its text form, and `incarnation` that of its directory.
+    """A request for a membership change or a leadership transfer.
 
     Attributes:
-        levels: as in the hello of the one to be added; unset, and not sent, where there is nothing to say.
+        member: The member's id, or `id=host:port` for a member that is being added.
+        incarnation: The id of the data directory of the member that is being added.
+        levels: The feature levels that the new member supports, as in `Hello.levels`. If there are none, the field is
+            unset and is not sent.
     """
 
     change: Change
@@ -380,12 +427,19 @@ class ChangeRequest(msgspec.Struct, frozen=True):
 
     @classmethod
     def to_add(cls, member: Member, incarnation: bytes, levels: dict[str, int]) -> "ChangeRequest":
-        """Make the request of a member that wants to join."""
+        """Create the request with which `member` asks to join the cluster."""
         return cls(Change.ADD, str(member), incarnation, levels or msgspec.UNSET)
 
 
 class ChangeOutcome(msgspec.Struct, frozen=True, omit_defaults=True):
-    """`error` is empty when it is done; `is_final` tells whether asking again may help. The rest: as of `index`."""
+    """The response to a membership change request.
+
+    Attributes:
+        index: The log index to which `configuration` refers.
+        error: The reason why the change failed, or "" if it succeeded.
+        is_final: Whether retrying the request is useless.
+        configuration: The encoded configuration at `index`.
+    """
 
     index: int = 0
     error: str = ""
@@ -399,7 +453,11 @@ _decode_change_outcome = msgspec.msgpack.Decoder(ChangeOutcome).decode
 
 
 def decode_configuration(body: bytes) -> Configuration:
-    """Raises ProtocolError."""
+    """Decode a cluster configuration from the body of a log entry.
+
+    Raises:
+        ProtocolError: If the body is malformed.
+    """
     try:
         return _decode_configuration(body)
     except UNREADABLE as error:
@@ -407,7 +465,11 @@ def decode_configuration(body: bytes) -> Configuration:
 
 
 def decode_change_request(data: bytes) -> ChangeRequest:
-    """Raises ProtocolError."""
+    """Decode a membership change request.
+
+    Raises:
+        ProtocolError: If the data is malformed.
+    """
     try:
         return _decode_change(data)
     except UNREADABLE as error:
@@ -415,7 +477,11 @@ def decode_change_request(data: bytes) -> ChangeRequest:
 
 
 def decode_change_outcome(data: bytes) -> ChangeOutcome:
-    """Raises ProtocolError."""
+    """Decode the response to a membership change request.
+
+    Raises:
+        ProtocolError: If the data is malformed.
+    """
     try:
         return _decode_change_outcome(data)
     except UNREADABLE as error:

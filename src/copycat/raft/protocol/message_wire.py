@@ -1,4 +1,4 @@
-"""The bytes of consensus messages, which only members exchange: clients do not load this module.
+"""Encoding and decoding of Raft messages. Only members exchange them, so clients do not import this module.
 
 Source: protocol §10.8.
 """
@@ -46,38 +46,45 @@ def _names(cls: type[msgspec.Struct]) -> list[str]:
 
 
 def _decoder(cls: type, count: int | None = None) -> Callable[[bytes], tuple[Any, ...]]:
-    """Reads the first `count` fields; None: all."""
+    """Return a function that decodes the first `count` fields of a message, or all fields if `count` is None."""
     hints = get_type_hints(cls)
-    return msgspec.msgpack.Decoder(tuple[tuple(hints[name] for name in _names(cls)[:count])]).decode  # type: ignore[misc]  # built
+    # The type is built at run time.
+    return msgspec.msgpack.Decoder(tuple[tuple(hints[name] for name in _names(cls)[:count])]).decode  # type: ignore[misc]
 
 
 def _getter(names: list[str]) -> Callable[[Message], tuple[Any, ...]]:
     get = attrgetter(*names)
-    return get if len(names) > 1 else lambda message: (get(message),)  # of one name it gets no tuple
+    # `attrgetter` returns a bare value, not a tuple, for a single name.
+    return get if len(names) > 1 else lambda message: (get(message),)
 
 
 _GETTERS = {cls: _getter(_names(cls)) for cls in _CLASSES.values()}
 _DECODERS = {tag: (cls, _decoder(cls)) for tag, cls in _CLASSES.items()}
-_APPEND_DECODERS = {0x90 | count: _decoder(Append, count) for count in (11, 12)}  # by how the array begins
+# Keyed by the MessagePack array header.
+_APPEND_DECODERS = {0x90 | count: _decoder(Append, count) for count in (11, 12)}
 APPEND_LENGTH = Struct("<I")
 
 
 def encode_message(message: Message) -> bytes:
-    """A consensus message without blocks. See `encode_append` for one with."""
+    """Encode a Raft message that carries no blocks. Use `encode_append` for an append with blocks."""
     return _TAGS[type(message)] + encode_msgpack(_GETTERS[type(message)](message))
 
 
 def encode_append(fields_in_order: tuple[Any, ...], records: bytes) -> bytes:
-    """An append: its fields in the order of `Append`, then the log's own records, unchanged.
+    """Encode an append from its fields, in the order that `Append` declares them, and the raw log records.
 
-    Releases up to 0.8 read no append that has `held_index`.
+    Releases up to 0.8 cannot decode an append that includes `leader_durable_index`.
     """
     head = encode_msgpack(fields_in_order)
     return b"".join((_TAGS[Append], APPEND_LENGTH.pack(len(head)), head, records))
 
 
 def decode_message(frame: bytes) -> Message:
-    """A consensus message other than Append. Raises ProtocolError."""
+    """Decode any Raft message other than `Append`.
+
+    Raises:
+        ProtocolError: If the frame is malformed.
+    """
     try:
         cls, decode = _DECODERS[frame[0]]
         values = decode(frame[1:])
@@ -88,7 +95,11 @@ def decode_message(frame: bytes) -> Message:
 
 
 def decode_append(frame: bytes) -> tuple[Append, bytes]:
-    """An append without its blocks, and the records it carries. Raises ProtocolError."""
+    """Decode an append frame into an `Append` without blocks and the raw log records that follow it.
+
+    Raises:
+        ProtocolError: If the frame is malformed.
+    """
     try:
         (length,) = APPEND_LENGTH.unpack_from(frame, 1)
         end = 1 + APPEND_LENGTH.size + length

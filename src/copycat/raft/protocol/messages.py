@@ -1,8 +1,9 @@
-"""The consensus messages between members.
+"""The Raft messages that members exchange.
 
-They are plain records, at most one per turn and member, so that the pure core can make and read them.
-`message_wire` encodes them, and makes them again of their fields in order; all others name the fields. `Append`
-names blocks by their heads; the records travel beside it.
+Messages are plain records, so that the core can create and read them without I/O. A member normally sends each peer at
+most one per event-loop iteration. `message_wire` encodes and decodes the fields by position, and all other code
+accesses them by name. An `Append` describes its blocks by their headers, and the raw log records are transmitted after
+it.
 
 Source: Raft dissertation §3, §4.2.3, §6.4, §9.6; protocol §3.
 """
@@ -14,10 +15,10 @@ from msgspec import Struct, field
 
 
 class BlockHead(Protocol):
-    """The head of a block, which is all that the core may know of it: where it stands. What it holds is opaque, but for
-    who takes part.
+    """The attributes of a log block that the Raft core may use.
 
-    See `io.storage.Block`.
+    The core treats the body as opaque, unless it holds a cluster configuration. `io.storage.Block` implements this
+    protocol.
     """
 
     first_index: int
@@ -37,15 +38,23 @@ class BlockHead(Protocol):
 
 
 class PollRequest(Struct):
-    """Would you vote for me in `term`? Changes nothing at either side (pre-vote)."""
+    """A pre-vote request, which asks whether the receiver would vote for the sender in `term`.
 
-    term: int  # the term the sender would campaign in: its own plus one
+    It changes neither member's term or vote.
+    """
+
+    term: int  # the term in which the sender would campaign: its current term plus one
     last_index: int
     last_term: int
 
 
 class PollResponse(Struct):
-    """`term` is the responder's own; `proposed` repeats the poll's term so that late answers are recognised."""
+    """The response to a pre-vote request.
+
+    Attributes:
+        term: The responder's current term.
+        proposed_term: The term of the request, by which the candidate recognizes stale responses.
+    """
 
     term: int
     proposed: int
@@ -53,9 +62,11 @@ class PollResponse(Struct):
 
 
 class VoteRequest(Struct):
-    """Vote for me in `term`: sent only after the candidate's own vote is durable.
+    """Raft's RequestVote request, sent only after the candidate's own vote is durable.
 
-    `transfer`: the leader of the term before asked for it, and holds no lease any more (protocol §3.2).
+    Attributes:
+        is_leadership_transfer: Whether the previous leader requested this election, and so has given up its lease
+            (protocol §3.2).
     """
 
     term: int
@@ -65,20 +76,28 @@ class VoteRequest(Struct):
 
 
 class VoteResponse(Struct):
-    """Sent only after the vote is durable."""
+    """The response to a `VoteRequest`. A granted vote is sent only after it is durable."""
 
     term: int
     granted: bool
 
 
 class Append(Struct):
-    """The leader's blocks after a position, or none: then a heartbeat.
+    """Raft's AppendEntries request, which carries the blocks after `previous_index`, or no blocks as a heartbeat.
 
-    `confirm` asks for an answer at once, before any flush: it confirms leadership and freshness.
-    `lease_ms` is the promise asked for: no votes and no higher terms for so long after accepting this.
-    `echo_ms` returns the follower's own clock from its latest answer (protocol §3.6).
-    `settled` says that the leader has committed in its own term, so `last_index` bounds what a refilled member needs.
-    `held_index`: how much the leader has on its own disk, which counts for its commits; 0 for not told.
+    Attributes:
+        previous_chain: The running checksum of the leader's log at `previous_index`, which is part of the consistency
+            check.
+        last_index: The last index of the leader's log when the request was sent.
+        round: The number of the heartbeat round, which the response repeats.
+        lease_ms: The vote lockout that the leader requests for its lease. For this long after accepting the append, the
+            follower grants no votes and ignores the terms of vote requests.
+        echo_ms: The follower's own clock reading, echoed from its latest response (protocol §3.6).
+        confirm: Whether the follower must respond immediately, before any flush, to confirm leadership and freshness.
+        has_committed_in_term: Whether the leader has committed an entry of its own term. If so, a recovering member
+            needs no entries beyond `last_index`.
+        leader_durable_index: The highest index on the leader's own disk, which counts towards its commits. 0 means not
+            reported.
     """
 
     term: int
@@ -86,7 +105,7 @@ class Append(Struct):
     previous_term: int
     previous_chain: int
     commit_index: int
-    last_index: int  # the leader's own, at sending
+    last_index: int
     round: int
     lease_ms: int
     echo_ms: int
@@ -97,10 +116,17 @@ class Append(Struct):
 
 
 class AppendResponse(Struct):
-    """`accepted` acknowledges the round; `match_index` what is verified *and durable*, so it may lag.
+    """A follower's response to an `Append`.
 
-    When refused, the leader goes on from `hint_index`, the highest index that may still agree. `refilling`: the disk
-    lost what was durable, so what this member acknowledged beyond that is void.
+    Attributes:
+        accepted: Whether the append passed the consistency check.
+        round: The heartbeat round that this response acknowledges.
+        match_index: The highest index that is both verified and durable, which may lag behind the accepted blocks.
+        hint_index: In a rejection, the highest index at which the logs may still match. The leader continues from
+            there. In a success, it is nonzero only if the follower's disk is full.
+        sent_ms: The follower's clock reading, for the leader to echo.
+        is_recovering: Whether the follower has lost durable entries, which voids its earlier acknowledgements beyond
+            `hint_index`.
     """
 
     term: int
@@ -108,12 +134,12 @@ class AppendResponse(Struct):
     accepted: bool
     match_index: int
     hint_index: int
-    sent_ms: int  # the follower's clock, to be echoed
+    sent_ms: int
     refilling: bool = False
 
 
 class SnapshotId(Struct, frozen=True, kw_only=True):
-    """The id of a snapshot: the last entry it covers, with its chain and log time, and how long its file is."""
+    """Identifies a snapshot by its file size and the index, term, checksum and log time of its last entry."""
 
     index: int
     term: int
@@ -123,8 +149,10 @@ class SnapshotId(Struct, frozen=True, kw_only=True):
 
 
 class Install(Struct):
-    """A piece of the leader's snapshot, for a member that lacks entries the leader no longer has; or, without data, the
-    question how much of it has come. `index` to `size` name the snapshot. `serial` counts what was sent.
+    """Raft's InstallSnapshot request, which carries one chunk of the leader's snapshot file.
+
+    A request without data asks the follower how many bytes it has received. The fields from `index` to `size` identify
+    the snapshot, and `serial` numbers the requests of a transfer.
     """
 
     term: int
@@ -143,7 +171,10 @@ class Install(Struct):
 
 
 class InstallResponse(Struct):
-    """The number of bytes that have come of the snapshot at `index`; its size, once the member goes on from there."""
+    """A follower's report that it has received `offset` bytes of the snapshot at `index`.
+
+    `offset` reaches the size of the snapshot only once the follower is ready for the entries after it.
+    """
 
     term: int
     index: int
@@ -152,7 +183,10 @@ class InstallResponse(Struct):
 
 
 class TimeoutNow(Struct):
-    """Campaign at once: you hold all I have, and I serve no lease reads any more."""
+    """The message that completes a leadership transfer by making the receiver start an election immediately.
+
+    The receiver has the sender's whole log, and the sender no longer serves lease reads.
+    """
 
     term: int
 

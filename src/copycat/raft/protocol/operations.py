@@ -1,8 +1,9 @@
-"""Operations: commands change state, queries do not. Also how fresh the answer to a query must be.
+"""Operations (commands and queries), their consistency levels, and the encoding of their arguments and results.
 
-An operation is an object of a class, or a call of a `Method` of a state machine. A class has an explicit id, unique
-within its state machine and never reused. Its dataclass fields, in order, are its arguments on the wire.
-`TypedOperations` encodes both, and makes of each result, or error, what the caller gets.
+An operation is either an instance of a `Command` or `Query` subclass, or a call to a `Method` of a state machine. An
+operation class has an explicit id, which is unique within its state machine and never reused. Its dataclass fields, in
+order, are its arguments on the wire. `TypedOperations` encodes both forms, and converts each result or error into the
+value that the caller receives.
 
 Source: protocol §3.4 to §3.7, §7.2.
 """
@@ -25,38 +26,39 @@ R = TypeVar("R")
 
 
 class ConsistencyLevel(enum.IntEnum):
-    """The minimum freshness of the answer to a query.
+    """The consistency guarantee of a query, which bounds how stale its result may be.
 
     Attributes:
-        LINEARIZABLE: sees every write acknowledged before the query was called. Costs a round to a majority.
-        LINEARIZABLE_LEASE: sees these writes, too, unless a clock drifts by a fifth during a lease. The leader answers
-            alone.
-        SERIALIZABLE: sees the client's own writes, and never older data than before. Any server with recent data
-            answers. If the leader is cut off from its majority, the data may be as old as the election timeout plus two
-            heartbeats.
+        LINEARIZABLE: Sees every write that was acknowledged before the query was called. It costs one round trip from
+            the leader to a majority.
+        LINEARIZABLE_LEASE: Sees the same writes, unless a clock drifts by a fifth during a lease. The leader responds
+            without contacting other members.
+        SERIALIZABLE: Sees the client's own writes, and never older data than an earlier query saw. Any server with
+            recent data responds. If the leader is cut off from its majority, the data may be as old as the election
+            timeout plus two heartbeats.
     """
 
     SERIALIZABLE = 1
     LINEARIZABLE_LEASE = 2
     LINEARIZABLE = 3
-    # The same levels by the names later versions of the original used.
+    # Aliases with the names that later versions of the original Copycat used.
     SEQUENTIAL = 1
     BOUNDED_LINEARIZABLE = 2
 
 
 class PersistenceMode(enum.IntEnum):
-    """The life of a value: until removed (PERSISTENT), or until the session that wrote it ends (EPHEMERAL)."""
+    """The lifetime of a value: until it is removed (PERSISTENT), or until its writer's session ends (EPHEMERAL)."""
 
     PERSISTENT = 0
     EPHEMERAL = 1
 
 
 class Operation(Generic[R]):
-    """A command or a query whose result is an R. Subclass `Command` or `Query`, not this."""
+    """The base class of commands and queries with a result of type `R`. Subclass `Command` or `Query` instead."""
 
     operation_id: ClassVar[int] = -1
 
-    def __init_subclass__(cls, id: int | None = None, **options: Any) -> None:  # reads as it is meant
+    def __init_subclass__(cls, id: int | None = None, **options: Any) -> None:
         super().__init_subclass__(**options)
         if id is not None:
             if not 0 <= id < 1 << 16:
@@ -64,7 +66,7 @@ class Operation(Generic[R]):
             cls.operation_id = id
 
     def arguments(self) -> tuple[Any, ...]:
-        """The values of the fields, in order."""
+        """Return the values of the operation's dataclass fields, in order."""
         return tuple(getattr(self, field.name) for field in fields(self))  # type: ignore[arg-type]  # a dataclass
 
 
@@ -79,19 +81,24 @@ class Query(Operation[R]):
 
 
 RESULT_TOO_LARGE = "ResultTooLargeError"
-"""The kind of a Failure that stands for a result too large to be sent; of a command, which was applied."""
+"""The `OperationFailure.kind` that replaces a result too large to be sent. The command itself was applied."""
 
 RESULTS_TOO_LARGE = "ResultsTooLargeError"
-"""The kind of Failures that stand for several results whose frame was too large: some may have been refusals. Not the
-name of a refusal, for earlier clients would believe that nothing was done."""
+"""The `OperationFailure.kind` that replaces all results in a frame that was too large.
+
+Some of those results may have been refusals, so the outcome is unknown. The name must differ from that of any refusal,
+or clients of earlier releases would conclude that nothing was applied.
+"""
 
 
 class OperationFailure:
-    """A result that is an exception: its class name and its message. The message stays outside state hashes.
+    """The result of an operation that raised an exception or was refused.
 
     Args:
-        outcome: NOT_APPLIED of an operation that was refused before it began, APPLIED of one that was under way;
-            UNKNOWN where a release answers, or a level is in force, that does not say.
+        kind: The class name of the exception.
+        message: The exception's message, which is excluded from state hashes.
+        outcome: NOT_APPLIED if the operation was refused before it started, and APPLIED if it raised while running.
+            UNKNOWN if the server's release or the active feature level does not report this.
     """
 
     __slots__ = ("kind", "message", "outcome")
@@ -112,7 +119,7 @@ class OperationFailure:
 
 
 class Encoded:
-    """A result as it was when it was returned: its bytes."""
+    """A result that was encoded as soon as it was returned, so that later commands cannot mutate it."""
 
     __slots__ = ("data",)
 
@@ -124,7 +131,7 @@ class Encoded:
 
 
 class Oversized:
-    """Stands for a result or an event that is too large to be sent. Its length is that of the encoding."""
+    """A placeholder for a result or event that is too large to be sent. `len()` returns its encoded size."""
 
     __slots__ = ("_size",)
 
@@ -136,13 +143,14 @@ class Oversized:
 
 
 SHARED_EVENT_BYTES_MIN = 1 << 10
-"""A larger event is kept once for all handles."""
+"""The size above which an event's payload is stored only once for all handles that receive the event."""
 
 
 class SharedEvent:
-    """An encoded event that is kept as its own header and the end of another event. `bytes(event)` joins them.
+    """An encoded event that has its own header but shares its payload with another event.
 
-    Events for different handles differ only in the number of the handle, so a large one is kept once for all.
+    The copies of an event for different handles differ only in the handle number, so a large payload is stored only
+    once. `bytes(event)` joins the header and the payload.
     """
 
     __slots__ = ("_header", "_rest")
@@ -165,12 +173,14 @@ class SharedEvent:
 
 
 ErrorClasses = Mapping[str, type[Exception]]
-"""By name, those exceptions of a state machine that callers get as themselves, because both know the class; instead of
-others they get an ApplicationError. See `StateMachine`, `errors`."""
+"""The exception classes, by name, that a state machine's callers receive with their original type.
+
+Any other exception reaches the caller as an ApplicationError. See `errors` in `StateMachine`.
+"""
 
 
 class ResultDecoder:
-    """Makes the result of an operation from what the state machine returned, and the error from what it raised."""
+    """Decodes an operation's result, and recreates the exceptions that the state machine has declared."""
 
     __slots__ = ("_decode", "_errors")
 
@@ -182,19 +192,21 @@ class ResultDecoder:
         return self._decode(result)
 
     def within(self, decode: Callable[[Any], Any]) -> "ResultDecoder":
-        """One that decodes in another way, with the same errors."""
+        """Return a decoder that uses `decode` for results, and has the same exception classes as this decoder."""
         return ResultDecoder(decode, self._errors)
 
     def error(self, known: CopycatError) -> Exception:
-        """An exception of the class that the state machine raised, with its text, if callers get it; else `known`."""
+        """Recreate the state machine's exception from `generic_error`, or return that if the class is undeclared."""
         return raised_again(known, [self._errors])
 
 
 def raised_again(known: CopycatError, errors: Iterable[ErrorClasses]) -> Exception:
-    """Make the error that the state machine raised; `known` if callers do not get it as itself.
+    """Recreate the exception that a state machine raised, or return `generic_error` if its class is not declared.
 
     Args:
-        errors: of each machine that may have raised it. Where two have different classes of that name, none is right.
+        generic_error: The error that the client built from the server's response.
+        errors: The declared exception classes of each state machine that may have raised it. If two of them have
+            different classes with that name, neither class is used.
     """
     if not isinstance(known, ApplicationError):
         return known
@@ -203,7 +215,7 @@ def raised_again(known: CopycatError, errors: Iterable[ErrorClasses]) -> Excepti
         return known
     (kind,), text = kinds, str(known)
     other: Exception = known
-    # Its `__init__` may have arguments of its own.
+    # The class's `__init__` may require other arguments, so also try to bypass it.
     ways: tuple[Callable[[str], Exception], ...] = kind, partial(kind.__new__, kind)
     for make in ways:
         try:
@@ -211,15 +223,16 @@ def raised_again(known: CopycatError, errors: Iterable[ErrorClasses]) -> Excepti
             is_same = str(raised) == text
         except Exception:
             continue
-        raised.__cause__ = known  # which has the outcome
+        raised.__cause__ = known  # the cause carries the operation's outcome
         if is_same:
             return raised
-        other = raised if other is known else other  # a KeyError shows the text of its text
+        # Keep a fallback for classes such as KeyError, whose `str()` is the `repr()` of the message.
+        other = raised if other is known else other
     return other
 
 
 def _class_of(name: str, errors: ErrorClasses) -> type[Exception] | None:
-    """Find the class of that name: one of these, or a subclass, as far as this process has it."""
+    """Return the exception class called `name` among `errors` and their imported subclasses, or None."""
     left = list(errors.values())
     if name in errors:
         return errors[name]
@@ -232,14 +245,17 @@ def _class_of(name: str, errors: ErrorClasses) -> type[Exception] | None:
 
 
 def error_for_caller(known: CopycatError, decode: object) -> Exception:
-    """Make the error that a call raises whose result would be made by `decode`."""
+    """Return the exception to raise for a failed call whose result decoder is `decode`.
+
+    This is the state machine's own exception if the decoder declares its class, and otherwise `generic_error`.
+    """
     return decode.error(known) if isinstance(decode, ResultDecoder) else known
 
 
 class ValueCodec(Protocol):
-    """The part of a Serializer for user-defined operations, and for what machines keep in snapshots.
+    """The methods of `Serializer` that are needed for user-defined operations and for state machine snapshots.
 
-    Injected, because `raft` does not import the serializer.
+    The codec is injected because the `raft` package must not import the serializer.
     """
 
     def encode_value(self, value: Any) -> bytes: ...
@@ -247,51 +263,75 @@ class ValueCodec(Protocol):
     def decode_value(self, data: bytes, kind: Any, /) -> Any: ...
 
     def value_encoder(self, kind: Any, /) -> Callable[[Any], bytes]:
-        """`encode_value` for values that are to be read as `kind`."""
+        """Return a version of `encode_value` specialized for values of type `kind`."""
 
     def value_decoder(self, kind: Any, /) -> Callable[[bytes], Any]:
-        """`decode_value` for values that are to be read as `kind`."""
+        """Return a version of `decode_value` specialized for values of type `kind`."""
 
     def encode_row(self, row: tuple[Any, ...], /) -> bytes:
-        """`encode_value` of a tuple of None, bools, ints, texts and bytes."""
+        """Encode a tuple that contains only None, bool, int, str and bytes values, as `encode_value` would."""
 
     def row_decoder(self, kind: Any, otherwise: Callable[[bytes], Any], /) -> Callable[[bytes], Any]:
-        """Reads what `encode_row` wrote as `kind`, a tuple; `otherwise` does what does not fit."""
+        """Return a function that decodes the output of `encode_row` as the tuple type `kind`.
+
+        The function falls back to `otherwise` for data that does not match.
+        """
 
     def decode_key(self, data: bytes, kind: Any, /) -> Any: ...
 
     def _encode_result(self, value: Any, /) -> bytes:
-        """`encode_value`, which does not build a value that is far too large."""
+        """Encode a result like `encode_value`, but without building the encoding of a value that is far too large."""
 
     def _encode_plain_within(self, value: Any, size_max: int, is_depth_limited: bool, /) -> bytes | int:
-        """Encode what MessagePack knows, as such; of a value above `size_max`, return only the size.
+        """Encode a value of MessagePack's native types, or return only its encoded size if that exceeds `size_max`.
 
-        Raises SerializationError for what not every Python could read, if `is_depth_limited`.
+        Raises:
+            SerializationError: If `is_depth_limited` is true and the value is nested too deeply for some Python
+                versions to decode.
         """
 
     def encode_by_type(self, value: Any, kind: Any, /) -> bytes | None:
-        """Encode what `encode_value` refuses for Enums that are not registered, if `kind` names them; else None."""
+        """Encode a value with unregistered Enums, which `encode_value` refuses, if the annotation `kind` names them.
+
+        Returns:
+            The encoded value, or None if the annotation does not help.
+        """
 
     def encode_state(self, value: Any) -> bytes:
-        """Encode a value of any size, None too. Raises SerializationError."""
+        """Encode a value for a snapshot. It may have any size, and may be None.
+
+        Raises:
+            SerializationError: If the value cannot be encoded.
+        """
 
     def encode_attribute(self, value: Any, *, to_compare: bool = False) -> Generator[None, None, bytes]:
-        """Encode as `encode_state` does, or `encode_comparable`, to be read with a type; in steps, before whose end it
-        must not change."""
+        """Incrementally encode a state machine's attribute, which will be decoded according to its annotation.
+
+        The encoding is that of `encode_state`, or of `encode_comparable` if `to_compare` is true. The value must not
+        change until the generator finishes.
+        """
 
     def copy_attribute(self, value: Any, /) -> Generator[None, None, Iterator[bytes]]:
-        """Copy an attribute as `encode_attribute` encodes it, in pieces, of which most are encoded when they are asked
-        for."""
+        """Incrementally copy a state machine's attribute, and return an iterator over fragments of its encoding.
+
+        The encoding is that of `encode_attribute`. Most fragments are encoded lazily.
+        """
 
     def encode_comparable(self, value: Any) -> bytes:
-        """Encode as `encode_state` does, without the fields of objects that have their default: to compare, not to
-        decode."""
+        """Encode a value like `encode_state`, but omit the fields of objects that have their default value.
+
+        The result is for comparing states, and is never decoded.
+        """
 
     def encode_lasting(self, value: Any, kind: Any, /) -> bytes:
-        """Encode a value to be kept, and read as `kind`, without the fields that have their default."""
+        """Encode a value for storage, to be decoded as type `kind`, omitting fields that have their default value."""
 
     def decode_state(self, data: bytes, kind: Any = Any, /) -> Any:
-        """Decode what `encode_state` encoded, as `kind`. Raises DecodeError."""
+        """Decode the output of `encode_state` as type `kind`.
+
+        Raises:
+            DecodeError: If the data is malformed or does not match the type.
+        """
 
 
 RESERVED: Final = frozenset({
@@ -300,10 +340,12 @@ RESERVED: Final = frozenset({
     *("register", "restore", "serializer", "session", "snapshot", "submit", "subscription", "type_arguments"),
     *("type_name", "type_version", "upgrade", "with_consistency", "with_guard", "with_timeout"),
 })  # fmt: skip
-"""Names that an operation cannot have, because StateMachine or Resource has them. Nothing is ever added here: a name
-that Copycat needs later yields to classes that have a method of that name already."""
+"""Names that an operation must not have, because `StateMachine` or `Resource` uses them.
 
-# In the flags of code, see the module inspect.
+Never add to this set. If Copycat needs another name later, an existing user method of that name takes precedence.
+"""
+
+# Bits of `co_flags`, as documented in the `inspect` module.
 _VARIABLE_ARGUMENTS = 0x04
 _VARIABLE_KEYWORDS = 0x08
 _GENERATOR = 0x20
@@ -311,27 +353,27 @@ _COROUTINE = 0x80
 _ASYNC_GENERATOR = 0x200
 
 OF_ANNOTATIONS: Final = ("operation", "kinds", "_classes", "_hints")
-"""What a Method works out from its annotations when it is first asked."""
+"""The cached properties of `Method` that are derived from the method's type annotations."""
 
 _FLAT: Final = frozenset({str, bytes, int, bool, type(None)})
 
 
 class Method:
-    """A method of a state machine that is an operation, as the servers know it. `copycat.resource.methods` makes it.
+    """The server-side description of a state machine method that is a command or a query.
 
-    A log outlives the program that wrote it. So editing the class must not change what the log says of a method. Its
-    number comes from its name, not from its place, and all arguments are logged in order, also those that the caller
-    left out.
+    The decorators in `copycat.resource.methods` create it. A log outlives the program that wrote it, so editing the
+    class must not change the meaning of logged calls. The operation id is therefore derived from the method's name, not
+    from its position in the class. All arguments are logged in order, including those that the caller omitted.
 
     Args:
-        kind: Command or Query.
-        id: its number in the log, or the name that this comes from; None: its own name.
-        since: the first version of the state machine that has it, and the first that does not any more.
-        until: the first version of the state machine that has it, and the first that does not any more.
-        needs: the rights that a user must have at the resource's path.
-        precheck: a function of the class with the same parameters, see `Executor.register`, `check`.
-        frees: whether it does nothing but remove, see there.
-        options: what else there is to say in the body of the operation's class.
+        kind: `Command` or `Query`.
+        id: The operation id in the log, or a name from which to derive it. None means the method's own name.
+        since: The first version of the state machine that has the method.
+        until: The first version that no longer has the method, or None.
+        needs: The rights that a user must have at the resource's path.
+        precheck: A function of the same class with the same parameters. See `check` in `Executor.register`.
+        frees: Whether the method only removes data. See `Executor.register`.
+        options: Additional attributes for the generated operation class.
     """
 
     def __init__(
@@ -355,7 +397,7 @@ class Method:
         self.since = since
         self.until = inf if until is None else until
         self.name = self._where = getattr(function, "__name__", repr(function))
-        self._owner: type[Any] = object  # the class whose body it stands in
+        self._owner: type[Any] = object  # the class that defines the method
         self._id = id
         self._options = options
         self._type_arguments: TypeArguments = {}
@@ -369,7 +411,7 @@ class Method:
         return self._where
 
     def within(self, machine: type[Any]) -> Self:
-        """The method as a class that fills in type variables has it, such as `Users(Store[User])`."""
+        """Return a copy of this method with the type variables bound by `machine`, such as `Users(Store[User])`."""
         own = object.__new__(type(self))
         vars(own).update((name, each) for name, each in vars(self).items() if name not in OF_ANNOTATIONS)
         own._type_arguments = type_arguments(machine).get(self._owner, {})
@@ -378,19 +420,23 @@ class Method:
 
     @property
     def operation_id(self) -> int:
-        """Its number in the log."""
+        """The 16-bit id that identifies this method in the log."""
         if isinstance(self._id, int):
             return self._id
         return crc32(self.log_name.encode()) & 0xFFFF
 
     @property
     def log_name(self) -> str:
-        """The name that the log knows it by, whatever it is called now."""
+        """The name that identifies this method in the log, which stays the same if the method is renamed."""
         return self.name if self._id is None else str(self._id)
 
     @cached_property
     def operation(self) -> Any:
-        """The class of its calls: a Command or a Query. Raises ConfigurationError for annotations without a meaning."""
+        """The generated `Command` or `Query` subclass whose instances are calls to this method.
+
+        Raises:
+            ConfigurationError: If the method's annotations cannot be resolved.
+        """
         bases = (MethodCall, self.kind[self._hints["return"]])
         return new_class(self.name, bases, {"id": self.operation_id}, lambda body: body.update(self._options))
 
@@ -398,40 +444,43 @@ class Method:
 
     @cached_property
     def parameters(self) -> tuple[str, ...]:
-        """Their names, without `self`."""
+        """The names of the method's parameters, excluding `self`."""
         code = self.function.__code__
         return code.co_varnames[1 : code.co_argcount + code.co_kwonlyargcount]
 
     @cached_property
     def defaults(self) -> dict[str, Any]:
-        """The defaults of the parameters that have one."""
+        """The default values of the method's parameters, by name."""
         values = self.function.__defaults__ or ()
         last = self.parameters[: self.function.__code__.co_argcount - 1][-len(values) :]
         return {**dict(zip(last, values, strict=False)), **(self.function.__kwdefaults__ or {})}
 
     @cached_property
     def count_min(self) -> int:
-        """The least number of arguments, when none after the last is there."""
+        """The minimum number of arguments in a call, which is the position of the last parameter without a default."""
         return max((place for place, name in enumerate(self.parameters, 1) if name not in self.defaults), default=0)
 
     @cached_property
     def kinds(self) -> tuple[Any, ...]:
-        """The annotations of the parameters."""
+        """The type annotations of the method's parameters, in order."""
         return tuple(map(self._hints.get, self.parameters))
 
     @cached_property
     def _classes(self) -> tuple[frozenset[Any], ...]:
-        """The classes for each parameter whose objects fit it whatever they hold."""
+        """For each parameter, the classes whose instances match its annotation regardless of their contents."""
         unions = (Union, UnionType)
         return tuple(frozenset(get_args(kind) if get_origin(kind) in unions else [kind]) for kind in self.kinds)
 
     @cached_property
     def _is_flat(self) -> bool:
-        """Whether whatever fits the parameters is written as it stands."""
+        """Whether all parameters are annotated with simple scalar types, which are encoded without conversion."""
         return all(classes <= _FLAT for classes in self._classes)
 
     def _are_plain(self, arguments: tuple[Any, ...]) -> bool:
-        """Whether they are as annotated, which need not be so when this says no."""
+        """Return whether the arguments' classes alone show that they match the annotations.
+
+        This is a fast check: False does not mean that the arguments are invalid.
+        """
         classes = (*map(type, arguments),)
         return classes == self.kinds or (len(classes) == len(self.kinds) and all(map(contains, self._classes, classes)))
 
@@ -447,7 +496,7 @@ class Method:
             ) from error
 
     def count(self, codec: ValueCodec, data: bytes) -> int:
-        """Count the arguments of a call; 0 for what is none."""
+        """Return the number of arguments in an encoded call, or 0 if `data` is not an encoded call."""
         try:
             arguments = codec.decode_value(data, Any)
         except DecodeError:
@@ -455,15 +504,19 @@ class Method:
         return len(arguments) if arguments.__class__ is tuple else 0
 
     def reader(self, codec: ValueCodec) -> Callable[[bytes], Any]:
-        """`read` for this codec, quicker where all parameters are flat."""
+        """Return `decode_arguments` bound to `codec`, with a fast path if all parameters are simple scalars."""
         kinds: Any = self.kinds
         read = partial(self.read, codec)
         return codec.row_decoder(tuple[kinds], read) if kinds and self._is_flat else read
 
     def read(self, codec: ValueCodec, data: bytes) -> Any:
-        """The arguments of a call, as they are annotated; fewer when parameters were added since, which have defaults.
+        """Decode the arguments of a call into the types that the method's annotations specify.
 
-        Raises DecodeError for what cannot be the arguments.
+        A call has fewer arguments than the method has parameters if parameters with defaults were added after it was
+        logged.
+
+        Raises:
+            DecodeError: If the number or the types of the arguments do not match.
         """
         arguments = codec.decode_value(data, Any)
         if arguments.__class__ is tuple and self._are_plain(arguments):
@@ -472,17 +525,18 @@ class Method:
             count = len(arguments) if arguments.__class__ is tuple else "no"
             raise DecodeError(f"{self} takes {', '.join(self.parameters) or 'nothing'}; there are {count} arguments")
         try:
-            return codec.decode_value(data, tuple[self.kinds[: len(arguments)]])  # type: ignore[misc]  # made here
+            # The type is built at run time.
+            return codec.decode_value(data, tuple[self.kinds[: len(arguments)]])  # type: ignore[misc]
         except DecodeError as error:
-            place = str(error).partition("$[")[2].partition("]")[0]  # where it stands in the tuple
+            place = str(error).partition("$[")[2].partition("]")[0]  # the position of the invalid argument
             name = self.parameters[int(place)] if place.isdigit() else "an argument"
             raise DecodeError(f"{self}: {name} is not as annotated: {error.__cause__ or error}") from error
 
     def encode_result(self, codec: ValueCodec, result: Any, *, by_type: bool) -> Any:
-        """Encode what it returned, as it travels.
+        """Encode the method's return value for sending to the client.
 
         Args:
-            by_type: whether all members take Enums that the annotation names.
+            by_type: Whether all members support unregistered Enums that the return annotation names.
         """
         try:
             return codec._encode_result(result)
@@ -493,8 +547,11 @@ class Method:
             return data
 
     def encode(self, codec: ValueCodec, encode: Callable[[Any], bytes], arguments: tuple[Any, ...]) -> bytes:
-        """The arguments, by `encode` or as they are annotated. Raises SerializationError for what no member could
-        read."""
+        """Encode the arguments of a call with `encode`, falling back to encoding them by their annotations.
+
+        Raises:
+            SerializationError: If the members could not decode the arguments.
+        """
         if self._is_flat and self._are_plain(arguments):
             return codec.encode_row(arguments)
         try:
@@ -513,8 +570,11 @@ class Method:
         return data
 
     def caller(self, machine: Any, function: Any = None) -> Callable[..., Any]:
-        """Return a function that calls it within `machine`, or a function that takes the same, with arguments that
-        `read` has read."""
+        """Return a callable that invokes the method on `machine` with the decoded arguments, all passed by position.
+
+        Args:
+            function: A function with the same parameters to invoke instead, such as the precheck.
+        """
         function = function or self.function
         positional = self.function.__code__.co_argcount - 1
         names = self.parameters[positional:]
@@ -526,10 +586,10 @@ class Method:
 
         return call
 
-    # -- mistakes ------------------------------------------------------------------------------------------------------
+    # -- validation ----------------------------------------------------------------------------------------------------
 
     def mistake(self, latest_version: int) -> str:
-        """Explain what is wrong with how it is written, and what to write instead; "" when nothing is."""
+        """Return a message that explains why the method's definition is invalid and how to fix it, or "" if valid."""
         if self.name in RESERVED or self.name.startswith("_"):
             return "has a name that Copycat uses itself: give it another"
         if not isinstance(self.function, FunctionType):
@@ -566,11 +626,14 @@ class Method:
 
 
 TypeArguments = Mapping[Any, Any]
-"""What the type variables of one class stand for."""
+"""A mapping from the type variables of a generic class to the types that they are bound to."""
 
 
 def type_arguments(machine: type[Any]) -> dict[type[Any], TypeArguments]:
-    """By generic ancestor, what its type variables stand for in this class: `{Store: {T: User}}` of `Store[User]`."""
+    """Return how `machine` binds the type variables of each generic ancestor.
+
+    For a subclass of `Store[User]`, the result is `{Store: {T: User}}`.
+    """
     found: dict[type[Any], TypeArguments] = {}
     left: list[tuple[type[Any], TypeArguments]] = [(machine, {})]
     while left:
@@ -586,7 +649,7 @@ def type_arguments(machine: type[Any]) -> dict[type[Any], TypeArguments]:
 
 
 def resolved(kind: Any, arguments: TypeArguments) -> Any:
-    """An annotation with these in the places of its type variables; Any for those that stand for nothing."""
+    """Return `annotation` with its type variables replaced from `arguments`. Unbound variables become Any."""
     if isinstance(kind, TypeVar):
         return arguments.get(kind, Any)
     variables = getattr(kind, "__parameters__", ()) if get_origin(kind) is not None else ()
@@ -594,7 +657,7 @@ def resolved(kind: Any, arguments: TypeArguments) -> Any:
 
 
 class MethodCall(Operation[Any]):
-    """A call of a method, not made yet: `Bank.deposit("ann", 5)`."""
+    """A call to a state machine method that has not been submitted yet, such as `Bank.deposit("ann", 5)`."""
 
     def __init__(self, method: Method, arguments: tuple[Any, ...]) -> None:
         self.method = method
@@ -608,7 +671,10 @@ class MethodCall(Operation[Any]):
 
 
 def _parameters(function: Any) -> tuple[int, tuple[str, ...]]:
-    """Return how many can be given by place, and the names of all; no names of what is no function."""
+    """Return a function's number of positional parameters and all its parameter names.
+
+    For an object that is not a function, return `(0, ())`.
+    """
     code = getattr(function, "__code__", None)
     return (
         (0, ()) if code is None else (code.co_argcount, code.co_varnames[: code.co_argcount + code.co_kwonlyargcount])
@@ -616,9 +682,10 @@ def _parameters(function: Any) -> tuple[int, tuple[str, ...]]:
 
 
 def methods_of(machine: type[Any]) -> list[Method]:
-    """The methods of a class that are operations, those of its ancestors among them.
+    """Return the command and query methods of a state machine class, including inherited ones.
 
-    Raises ConfigurationError for one that hides an operation, and is none itself.
+    Raises:
+        ConfigurationError: If a subclass overrides an operation with an attribute that is not an operation.
     """
     found: dict[str, Method] = {}
     for base in reversed(machine.__mro__):
@@ -634,9 +701,12 @@ def methods_of(machine: type[Any]) -> list[Method]:
 
 
 def check_methods(methods: Sequence[Method], latest_version: int) -> None:
-    """Raise ConfigurationError, saying what to write instead, unless these can be the operations of one class.
+    """Validate the command and query methods of a state machine class.
 
-    Called when the class is defined: otherwise some mistakes would show only with an old log.
+    This runs when the class is defined, because some mistakes would otherwise appear only when an old log is replayed.
+
+    Raises:
+        ConfigurationError: If a method is invalid, or two methods have the same id. The message explains the fix.
     """
     for method in methods:
         if mistake := method.mistake(latest_version):
@@ -650,13 +720,13 @@ def check_methods(methods: Sequence[Method], latest_version: int) -> None:
 
 
 class TypedOperations:
-    """Encodes the fields of operations, and decodes results as the types that their classes name.
+    """Encodes operations' arguments, and decodes their results into the types that the operation classes declare.
 
-    What decodes them is prepared once per class.
+    The result decoder is built once per operation class.
 
     Args:
-        where: names the target in errors.
-        errors: see `ErrorClasses`.
+        where: A description of the target resource, for error messages.
+        errors: The exception classes that callers receive with their original type, by name.
     """
 
     def __init__(self, codec: ValueCodec, where: str, errors: ErrorClasses | None = None) -> None:
@@ -667,7 +737,13 @@ class TypedOperations:
         self._decoders: dict[type, Callable[[Any], Any]] = {}
 
     def encode(self, operation: Operation[Any]) -> bytes:
-        """The fields. Raises SerializationError, TooLargeError; ConfigurationError for what is no operation."""
+        """Encode the arguments of `operation`.
+
+        Raises:
+            SerializationError: If an argument cannot be encoded.
+            TooLargeError: If the arguments are too large.
+            ConfigurationError: If `operation` is not a command or query with an id.
+        """
         if type(operation) not in self._decoders:
             self._decoders[type(operation)] = self._make_decoder(operation)
         arguments = operation.arguments()
@@ -676,19 +752,30 @@ class TypedOperations:
         return self._encode(arguments)
 
     def decoder(self, operation: Operation[Any]) -> Callable[[Any], Any]:
-        """Return a function that turns the result of an encoded operation into the R of its `Command[R]` or
-        `Query[R]`."""
+        """Return the function that decodes the result of `operation`, which must already have been encoded.
+
+        The result has the type `R` of the operation's `Command[R]` or `Query[R]` base class.
+        """
         return self._decoders[type(operation)]
 
     def decode(self, data: bytes, kind: Any, what: str, outcome: Outcome = Outcome.NOT_APPLIED) -> Any:
-        """`data` as `kind`. Raises DecodeError that names what it is, where it is from, and whether it was applied."""
+        """Decode `data` as type `kind`.
+
+        Raises:
+            DecodeError: If the data does not match. The message names the value (`what`) and the resource, and says
+                whether the command was applied.
+        """
         try:
             return self._codec.decode_value(data, kind)
         except DecodeError as error:
             raise self._mismatch(kind, what, outcome, error) from error
 
     def decode_key(self, data: bytes, kind: Any, outcome: Outcome = Outcome.NOT_APPLIED) -> Any:
-        """The key that `data` is. Raises DecodeError as `decode`."""
+        """Decode `data` as a key of type `kind`.
+
+        Raises:
+            DecodeError: If the data does not match.
+        """
         try:
             return self._codec.decode_key(data, kind)
         except DecodeError as error:
@@ -721,7 +808,7 @@ class TypedOperations:
 
 
 def _result_type(kind: Any) -> Any:
-    """The R of an operation class that derives from `Command[R]` or `Query[R]`; Any when it does not say."""
+    """Return the `R` of an operation class derived from `Command[R]` or `Query[R]`, or Any if it is unspecified."""
     for ancestor in kind.__mro__:
         for base in ancestor.__dict__.get("__orig_bases__", ()):
             if get_origin(base) in (Command, Query, Operation):

@@ -1,7 +1,7 @@
-"""Callers, as the log knows them, their rights, and how much of a cluster they may take.
+"""Callers, access rights, admin commands and quotas, as the log records them.
 
-A right holds at a path and everything below it: `orders` covers `orders/eu`, but not `orders2`. A quota is that of a
-path, too, or of a user.
+A right applies to a path and everything below it: `orders` covers `orders/eu`, but not `orders2`. A quota applies to a
+path in the same way, or to a user.
 
 Source: protocol §5.10, §5.13.
 """
@@ -15,16 +15,18 @@ from copycat.raft.protocol.levels import Level
 
 
 class Right(enum.IntFlag):
-    """The rights of a user at a path.
+    """The rights that a user can be granted at a path.
+
+    ADMINISTER, BACKUP and METRICS can be granted only for the whole cluster.
 
     Attributes:
-        READ: queries, and listening.
-        WRITE: commands.
-        CREATE: make resources, and delete them.
-        LOCK: claim locks and leaderships.
-        ADMINISTER: users and rights, members, backups, the whole status
-        BACKUP: backups, which have all data
-        METRICS: what members count, and nothing else; these three for the whole cluster only.
+        READ: Run queries and listen for events.
+        WRITE: Run commands.
+        CREATE: Create and delete resources.
+        LOCK: Acquire locks and take part in leader elections.
+        ADMINISTER: Manage users, rights, members and backups, and read the full status.
+        BACKUP: Take backups, which contain all data.
+        METRICS: Read the members' metrics, and nothing else.
     """
 
     READ = 1
@@ -37,20 +39,24 @@ class Right(enum.IntFlag):
 
 
 ONLY_EVERYWHERE: Final = Right.ADMINISTER | Right.BACKUP | Right.METRICS
-"""Rights that hold for the whole cluster, or not at all."""
+"""The rights that can be granted only for the whole cluster, not at a path."""
 
 LATER_RIGHTS: Final = {Right.BACKUP: Level.BACKUP_RIGHT, Right.METRICS: Level.METRICS_RIGHT}
-"""Rights that not every release with users knows, and from which level on they can be granted."""
+"""The rights that were added in later releases, each with the feature level from which it can be granted."""
 
 ETCD_PATH: Final = "etcd"
-"""Where the keys of etcd's clients are. Their port lets in every caller until a right is granted there."""
+"""The path that holds the keys of etcd clients. The etcd port admits every caller until a right is granted here."""
 
 NO_RIGHT: Final = Right(0)
-"""What an operation needs that only gives back or ends what its own session has."""
+"""The empty set of rights, required by an operation that only releases or ends something that its session owns."""
 
 
 class Mode(enum.StrEnum):
-    """The mode of permissions. OFF allows everything, WATCH only notes what would be refused, ON refuses it."""
+    """The enforcement mode of permissions.
+
+    OFF allows everything. WATCH allows everything, but records the calls that ON would refuse. ON refuses calls that
+    lack a right.
+    """
 
     OFF = "off"
     WATCH = "watch"
@@ -58,26 +64,33 @@ class Mode(enum.StrEnum):
 
 
 class Act(enum.StrEnum):
-    """The acts of administrators. Names are never reused; an unknown one in the log halts the member."""
+    """The types of admin command. Values are never reused, and an unknown value in the log halts the member.
+
+    The comment on each member lists its arguments, or its result after `->`.
+    """
 
     GRANT = "grant"  # user, path, rights
     REVOKE = "revoke"  # user, path, rights
-    REVOKE_CERTIFICATE = "revoke certificate"  # user, number
+    REVOKE_CERTIFICATE = "revoke certificate"  # user, serial number
     MODE = "mode"  # a Mode
     SHOW = "show"  # -> mode, grants, revoked certificates
-    LOG = "log"  # -> the latest acts; the leader adds what it knows to have been refused
+    LOG = "log"  # -> the latest admin commands; the leader adds the refusals that it has recorded
     END_SESSION = "end session"  # id; from Level.SESSION_NAMES on
-    QUOTA = "quota"  # "user" or "path", its name, then the four of a Quota; from Level.QUOTAS on, as the next
-    QUOTAS = "quotas"  # -> quotas, and how much is used; a leader answers without the log, since 0.9
+    QUOTA = "quota"  # "user" or "path", its name, and the four limits of a Quota; from Level.QUOTAS on
+    QUOTAS = "quotas"  # -> quotas and usage; from Level.QUOTAS on; since 0.9 the leader responds without the log
     OPEN_ETCD = "open etcd"  # from Level.ETCD_STAYS_CLOSED on
-    # For these the log only says who did it: the leader notes that first.
+    # For these commands, the log only records the caller. The leader logs that before it performs the command.
     MEMBERS = "members"  # change, member
     BACKUP = "backup"
 
 
 class Caller(NamedTuple):
-    """The caller at the other end of a connection. `name` is `member/ID`, `user/NAME`, or "" for an unknown caller;
-    `serial` is the number of the certificate, in hexadecimal."""
+    """The authenticated identity at the other end of a connection.
+
+    Attributes:
+        name: `member/ID`, `user/NAME`, or "" for an unknown caller.
+        serial: The serial number of the caller's certificate, in hexadecimal.
+    """
 
     name: str = ""
     serial: str = ""
@@ -87,58 +100,61 @@ UNKNOWN_CALLER: Final = Caller()
 MEMBER_PREFIX: Final = "member/"
 USER_PREFIX: Final = "user/"
 ADMINISTRATOR: Final = "user/admin"
-"""May do everything, as members may: so a person who can make certificates is never locked out."""
+"""The built-in user that has every right, like a member, so that whoever issues certificates is never locked out."""
 
 
 def is_almighty(name: str) -> bool:
-    """Whether this caller may do everything, whatever was granted."""
+    """Return whether the caller is the built-in administrator or a member, and so has every right without a grant."""
     return name == ADMINISTRATOR or name.startswith(MEMBER_PREFIX)
 
 
 def full_name(name: str) -> str:
-    """`user/orders` of `orders`; `member/a` and `user/orders` as they are."""
+    """Return `name` with the prefix `user/` added, unless it already starts with `user/` or `member/`."""
     return name if name.startswith((MEMBER_PREFIX, USER_PREFIX)) else USER_PREFIX + name
 
 
 def plain_serial(serial: str) -> str:
-    """The number of a certificate as it is compared: programs show it with colons, zeros in front, or in capitals."""
+    """Normalize a certificate's serial number for comparison: lower case, without colons or leading zeros."""
     return serial.replace(":", "").lower().lstrip("0")
 
 
 def names_of(rights: int) -> str:
-    """`read,write`, as people write it; "" for none."""
+    """Format a set of rights as comma-separated names, such as `read,write`, or as "" if the set is empty."""
     return ",".join(str(each.name).lower() for each in Right if each & rights)
 
 
 def place_of(path: str) -> str:
-    """Say where a right holds, for people."""
+    """Return a phrase for messages that says where a right applies: at `path`, or in the whole cluster."""
     return f"at {path!r}" if path else "in the whole cluster"
 
 
 def in_words(act: str, arguments: Iterable[str | int]) -> str:
-    """An act as one line, for logs and terminals, whatever its author has put into it."""
+    """Format an admin command as a single line for logs and terminals, quoting any unprintable arguments."""
     has_rights = act in (Act.GRANT, Act.REVOKE)
     shown = [names_of(each) or each if has_rights and isinstance(each, int) else each for each in arguments]
     return " ".join(in_line(word) for each in (act, *shown) if (word := str(each)))
 
 
 def in_line(word: str) -> str:
-    """A name that a user gave, as a part of a line: it begins no other one."""
+    """Quote a user-supplied name that has unprintable characters, so that it cannot forge a line of output."""
     return word if word.isprintable() else repr(word)
 
 
 def one_line(text: str) -> str:
-    """A sentence as one line, whatever names users have given to what it is about."""
+    """Escape the unprintable characters in `text`, so that user-supplied names in it cannot forge a line of output."""
     return text if text.isprintable() else "".join(each if each.isprintable() else repr(each)[1:-1] for each in text)
 
 
 class Quota(NamedTuple):
-    """The most that a user, or what is stored at a path, may take; 0: any number.
+    """The resource limits for a user or a path. A limit of 0 means unlimited.
 
-    Entries and bytes are limited for a path, sessions for a user, and commands for either.
+    The log stores the fields in this order.
 
     Attributes:
-        commands: in a second, on average. The order of the fields is that in the log.
+        entries: The maximum number of entries stored at a path.
+        size_bytes: The maximum number of bytes stored at a path.
+        sessions: The maximum number of sessions of a user.
+        commands: The maximum average number of commands per second, for a user or a path.
     """
 
     entries: int = 0
@@ -153,11 +169,15 @@ LIMITED: Final = {OF_USER: ("sessions", "commands"), OF_PATH: ("entries", "size_
 UNITS: Final = ("entries", "bytes", "sessions", "commands a second")
 QUOTAS_MAX: Final = 1000
 NUMBER_MAX: Final = 1 << 53
-"""More than there can be of anything, and every program reads it."""
+"""The largest quota limit. It exceeds any real usage, and every program can represent it exactly."""
 
 
 def checked_quota(kind: Any, name: Any, numbers: tuple[Any, ...]) -> Quota:
-    """Read the quota in these arguments of an act. Raises ConfigurationError."""
+    """Validate the arguments of a quota admin command, and return them as a `Quota`.
+
+    Raises:
+        ConfigurationError: If the arguments are invalid.
+    """
     if kind not in LIMITED or type(name) is not str or len(numbers) != len(Quota._fields):
         raise ConfigurationError("a quota is that of a user or of a path, and has four numbers")
     quota = Quota(*numbers)
@@ -175,12 +195,15 @@ def checked_quota(kind: Any, name: Any, numbers: tuple[Any, ...]) -> Quota:
 
 
 def team_of(kind: str, name: str) -> str:
-    """By what the quota is known: `user/orders`, `user/` for callers without a certificate, `path/shop/carts`."""
+    """Return the key that identifies a quota, such as `user/orders` or `path/shop/carts`.
+
+    The key for callers without a certificate is `user/`.
+    """
     return f"{kind}/{name.removeprefix('user/') if kind == OF_USER else name}"
 
 
 def quotas_in_words(team: str) -> str:
-    """Say whose a quota is, for people."""
+    """Describe the user or path that a quota key refers to, for use in messages."""
     kind, _, place = team.partition("/")
     name = in_line(place)
     if kind == OF_USER:

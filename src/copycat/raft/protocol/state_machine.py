@@ -1,8 +1,8 @@
-"""The tools of the author of a state machine: StateMachine, Commit, Session, Executor and Scheduled.
+"""The interface for authors of state machines: StateMachine, Commit, Session, Executor and Scheduled.
 
-A state machine is a pure function of the log. It takes time from the log (`Executor.time`), never from a clock. It
-draws no random numbers, does no I/O, and never iterates a set of strings where order matters. So every replica, and
-every replay, computes the same.
+A state machine must be a pure function of the log, so that every replica and every replay computes the same state. It
+takes the time from the log (`Executor.time`), never from a clock. It draws no random numbers, does no I/O, and never
+iterates over a set of strings where the order matters.
 
 Source: protocol §4, §5.7; ARCHITECTURE.md "Time comes from the log".
 """
@@ -15,17 +15,20 @@ from copycat.raft.protocol.operations import ConsistencyLevel, Operation, check_
 from copycat.raft.protocol.rights import Right
 
 GAP: Final = -1 << 63
-"""The id of the event that tells a handle that it missed some: the least that travels; the others are yours.
+"""The id of the event that notifies a handle that it has missed events.
 
-Its argument is whether that is because the user may not read there any more; none means no.
+It is the lowest id that can be encoded. All other ids are available to state machines. The event's optional argument is
+true if the events were withheld because the user has lost the right to read the resource.
 """
 
 
 class Session(Protocol):
-    """A client's session as a state machine sees it: the same object at every commit of that session.
+    """A client's session as a state machine sees it. Every commit of a session has the same object.
 
-    `id` is the log index of its registration, so ids grow and are never reused. `user` is whose certificate the client
-    has: "user/ann", or "member/a" of a program that is a member; "" for one without.
+    Attributes:
+        id: The log index of the session's registration. Ids therefore increase, and are never reused.
+        user: The name in the client's certificate, such as "user/ann", or "member/a" for a program that is itself a
+            member. It is "" for a client without a certificate.
     """
 
     @property
@@ -33,29 +36,30 @@ class Session(Protocol):
 
     @property
     def is_open(self) -> bool:
-        """Whether it has not ended yet."""
+        """Whether the session has not ended yet."""
 
     @property
     def user(self) -> str: ...
 
     @property
     def hears_gaps(self) -> bool:
-        """Whether the client understands that it misses events, see `Executor.publish`."""
+        """Whether the client supports GAP events, which report missed events. See `Executor.publish`."""
 
     @property
     def _asks_again(self) -> bool:
-        """Whether the client asks again when only a part of its entries has returned."""
+        """Whether the client repeats its request when only some of its ephemeral entries have been restored."""
 
 
 class Commit:
-    """One operation as it is applied.
+    """The context of one operation while it is being applied.
 
     Args:
-        index: its place in the log; for a query, the last index applied.
-        time: what the leader's wall clock showed when it was appended, in milliseconds since 1970, never decreasing;
-            only for display. Spans are measured in log time, with `Executor.time`.
-        session: whose operation it is.
-        instance: the handle within the session it came through; two handles are two participants.
+        index: The operation's log index. For a query, it is the last applied index.
+        time: The leader's wall clock when the operation was appended, in milliseconds since 1970. It never decreases.
+            Use it only for display, and measure durations with `Executor.time`.
+        session: The session that submitted the operation.
+        instance: The number of the handle, within the session, that submitted the operation. Two handles count as two
+            participants.
     """
 
     __slots__ = ("index", "instance", "session", "time")
@@ -68,45 +72,54 @@ class Commit:
 
 
 Many = Callable[[Commit, list[list[Any]], list[Any]], None]
-"""`many(commit, operations, results)`: several operations with one id, of one handle, in a loop of their own.
+"""A callback `many(commit, operations, results)` that executes a batch of operations with the same id and handle.
 
-Each of `operations` is [resource, handle, id, *arguments]. `commit` is the first one's; each command has the index
-after the one before it, queries have all the same. From the front on, the result of each is appended to `results`:
-None, a bool, int, float, str or bytes. It may stop, or raise, before any of them: those without a result must not have
-been begun, and are called one by one. State and results are to be as these calls would leave them; nothing is published
-and no timer is set.
+Each element of `operations` is `[resource, handle, id, *arguments]`. `commit` belongs to the first operation. Commands
+have consecutive indices, and queries all have the same index. The callback appends each result to `results`, in order.
+A result must be None, a bool, int, float, str or bytes.
+
+The callback may return or raise before any operation. The operations without a result must not have been started, and
+are then executed individually. The state and the results must be the same as with individual calls. The callback must
+not publish events or schedule timers.
 """
 
 
 class Scheduled(Protocol):
-    """A timer of a state machine. `id` is its own forever, see `Executor.timer`."""
+    """A timer of a state machine. Its `id` is never reused, and can be passed to `Executor.timer`."""
 
     @property
     def id(self) -> int: ...
 
     @property
     def due(self) -> int:
-        """The log time from which on it fires (next)."""
+        """The log time at which the timer is next due to fire."""
 
     def cancel(self) -> None:
-        """Never fire (again). Does nothing after the only firing or an earlier cancel."""
+        """Cancel the timer. This does nothing if it has already fired for the last time or been cancelled."""
 
 
 class Executor(Protocol):
-    """The executor that `configure` is handed: registers operations, schedules timers, tells time."""
+    """The interface through which a state machine registers operations, schedules timers and publishes events.
+
+    It is passed to `StateMachine.configure`.
+    """
 
     @property
     def index(self) -> int:
-        """The index being applied."""
+        """The log index of the entry that is being applied."""
 
     @property
     def time(self) -> int:
-        """Log time in milliseconds: never falls, and runs while a leader does. Measure spans with it."""
+        """The log time in milliseconds, which state machines should use to measure durations.
+
+        It never decreases, and advances only while the cluster has a leader.
+        """
 
     @property
     def version(self) -> int:
-        """The version of the state machine that is in force here in the log, in `configure` always the first; see
-        `StateMachine.upgrade`.
+        """The version of the state machine that is active at the current log index.
+
+        During `configure`, it is always the earliest version that the class supports. See `StateMachine.upgrade`.
         """
 
     @property
@@ -114,10 +127,13 @@ class Executor(Protocol):
         """The open sessions, in order of registration."""
 
     def session(self, session_id: int) -> Session | None:
-        """The open session with this id: a machine that was restored finds those again whose ids it kept."""
+        """Return the open session with this id, or None.
+
+        A state machine that was restored from a snapshot uses this to find the sessions whose ids it stored.
+        """
 
     def timer(self, timer_id: int) -> Scheduled | None:
-        """The timer with this `Scheduled.id`; None when it has fired for the last time or was cancelled."""
+        """Return the timer with this `Scheduled.id`, or None if it has fired for the last time or was cancelled."""
 
     def register(
         self,
@@ -130,21 +146,24 @@ class Executor(Protocol):
         needs: Right | None = None,
         frees: bool = False,
     ) -> None:
-        """Call `callback(commit, operation)` for every operation of this class.
-
-        Raises ConfigurationError when its id is taken or it has none, or for versions that the machine does not have.
+        """Register `callback(commit, operation)` as the handler for an operation class.
 
         Args:
-            check: for a command that is to be done together with commands to other resources, all or none. Called as
-                `callback` before any of them is done, it raises what speaks against this one, and changes nothing. One
-                of them may lack a check.
-            since: the first version of the state machine that does so, and the first that does not any more. In the
-                others the machine has no such operation, unless another is registered for them.
-            until: the first version of the state machine that does so, and the first that does not any more. In the
-                others the machine has no such operation, unless another is registered for them.
-            needs: the rights that a user must have at the resource's path; None: WRITE for a command, READ for a query.
-            frees: whether this command does nothing but remove, or lets others do so. Then members that are short of
-                memory take it still, and no others.
+            check: A precondition for a command that is part of an atomic transaction across resources. It is called
+                with the same arguments as `callback`, before any command of the transaction runs. It must change
+                nothing, and raises an exception to refuse the transaction. One command per transaction may lack a
+                check.
+            since: The first version of the state machine that uses this handler.
+            until: The first version that no longer uses this handler. Outside this range, the operation does not exist
+                unless another handler is registered for it.
+            needs: The rights that a user must have at the resource's path. None means WRITE for a command and READ for
+                a query.
+            frees: Whether the command only removes data, or enables other commands to remove data. Members that are
+                short of memory accept only such commands.
+
+        Raises:
+            ConfigurationError: If the class has no id or its id is taken, or the state machine does not have the given
+                versions.
         """
 
     def register_command(
@@ -159,22 +178,23 @@ class Executor(Protocol):
         needs: Right = Right.WRITE,
         frees: bool | Callable[..., bool] = False,
     ) -> None:
-        """Call `callback(commit, *arguments)` for commands with this id, without an object for each.
+        """Register `callback(commit, *arguments)` as the handler for commands with this id.
 
-        The arguments and the result are what MessagePack carries: None, bool, int of 64 bits, float, str, bytes, and
-        lists and dicts of these.
-
-        Raises ConfigurationError when the id is taken, or for versions that the machine does not have.
+        Unlike `register`, this creates no object per command. The arguments and the result must be MessagePack types:
+        None, bool, 64-bit int, float, str, bytes, and lists and dicts of these.
 
         Args:
-            check: as for `register`, called with `commit` and the arguments. It may also return what speaks against the
-                command, as a result is returned; None agrees.
-            many: for an operation that is called very often: does what `callback` would for several that came together,
-                see `Many`. None: each is called by itself.
-            since: as for `register`; `frees` may also be a function of the arguments that says so.
-            until: as for `register`; `frees` may also be a function of the arguments that says so.
-            needs: as for `register`; `frees` may also be a function of the arguments that says so.
-            frees: as for `register`; `frees` may also be a function of the arguments that says so.
+            many: An optional fast path for a frequent operation, which executes a whole batch as `callback` would
+                execute each command. See `Many`. With None, each command is executed individually.
+            check: As for `register`, but called with `commit` and the arguments. It may also refuse by returning a
+                reason, which is sent like a result. Returning None accepts the command.
+            since: As for `register`.
+            until: As for `register`.
+            needs: As for `register`.
+            frees: As for `register`, or a function that computes this from the command's arguments.
+
+        Raises:
+            ConfigurationError: If the id is taken, or the state machine does not have the given versions.
         """
 
     def register_query(
@@ -187,144 +207,171 @@ class Executor(Protocol):
         until: int | None = None,
         needs: Right = Right.READ,
     ) -> None:
-        """Register a query, as `register_command` does a command: neither may change state."""
+        """Register a query handler, like `register_command`. Neither `callback` nor `many` may change the state."""
 
     def register_check(self, operation_id: int, check: Callable[..., Any], *, needs: Right = Right.READ) -> None:
-        """Have `check(commit, *arguments)` decide about commands to other resources that come together with it.
+        """Register `check(commit, *arguments)` as a precondition for commands to other resources in a transaction.
 
-        It changes nothing. They are done if it returns None; anything else, which travels as a result does, is why
-        none of them is. What it raises refuses them, too.
+        The check must change nothing. If it returns None, the commands are executed. Any other value is the reason why
+        none of them is executed, and is sent like a result. An exception also refuses the commands.
 
-        Raises ConfigurationError when the id is taken.
+        Raises:
+            ConfigurationError: If the id is taken.
         """
 
     def schedule(
         self, delay_ms: int, callback: Callable[..., None], *arguments: Any, interval_ms: int = 0
     ) -> Scheduled:
-        """Call a bound method of the state machine after `delay_ms` of log time, then every `interval_ms` if not zero.
+        """Schedule a call to a method of the state machine after `delay_ms` of log time.
 
-        The arguments are what a serializer encodes, and what they come back as, because timers are part of snapshots:
-        an object of a class that is not registered is a dict. Fires before the entry whose time reaches it, in order of
-        due time, never early. If very many are due together, some fire before later entries: see `overdue`. Legal only
-        while a command or a session's start or end is applied.
+        If `interval_ms` is not zero, the call repeats at that interval. Timers fire in order of due time and never
+        early, just before the first entry whose log time reaches the due time. If very many timers are due at once,
+        some of them fire before later entries instead. See `overdue`.
 
-        Raises ConfigurationError when the delay is not positive or the callback is not a method of the machine,
-        SerializationError for arguments that cannot be encoded.
+        Timers are stored in snapshots, so the arguments must be serializable, and the callback receives them as they
+        are deserialized. For example, an instance of an unregistered class becomes a dict.
+
+        Call this only while a command, or the start or end of a session, is being applied.
+
+        Raises:
+            ConfigurationError: If the delay is not positive, or `callback` is not a bound method of the state machine.
+            SerializationError: If an argument cannot be encoded.
         """
 
     def overdue(self, callback: Callable[..., None]) -> int:
-        """Count the timers that call this method, are due, and have yet to fire: with the next entries of the log.
+        """Return the number of timers for `callback` that are due but will only fire with later log entries.
 
-        There are some only if very many are due together. A machine whose callers must not notice that compares
-        `Scheduled.due` with `time`.
+        The number is nonzero only if very many timers are due at once. To hide this delay from its callers, a state
+        machine can compare `Scheduled.due` with `time`.
         """
 
     def cancel_all(self, callback: Callable[..., None]) -> None:
-        """Cancel every timer that calls this method, at once, however many there are."""
+        """Cancel all timers that call `callback`. This is fast even if there are very many."""
 
     def let_go(self, container: dict[Any, Any] | list[Any]) -> None:
-        """Free a large dict or list little by little. The machine has put another in its place, and nothing else refers
-        to this one."""
+        """Free a large dict or list incrementally, so that deallocating it does not stall the member.
+
+        The state machine must have replaced the container, and nothing else may refer to it.
+        """
 
     def copy(self, entries: dict[Any, Any]) -> Iterator[tuple[Any, Any]]:
-        """Copy the items of a dict for `snapshot`, in the order in which they were added. They can be read once. A
-        large dict is copied little by little, so the member keeps answering, unless `snapshot` itself reads them."""
+        """Return a single-use iterator over a copy of a dict's items, in insertion order, for use in `snapshot`.
+
+        A large dict is copied incrementally so that the member stays responsive, unless `snapshot` itself consumes the
+        iterator.
+        """
 
     def publish(self, session: Session, instance: int, event_id: int, *arguments: Any, may_miss: bool = False) -> None:
-        """Tell a handle something: `instance` of `session`, as they came with one of its commits.
+        """Send an event to the handle identified by `session` and `instance`, as they appear in its commits.
 
-        The client hears it once, and in the order of publishing, whichever server it is connected to or leads. The
-        arguments are what MessagePack carries. A session that has ended is passed over. Legal only while a command or a
-        session's start or end is applied, or a timer fires; never in a query.
+        The client receives each event exactly once and in order, regardless of which server it is connected to and
+        which member leads. The arguments must be MessagePack types. An event for a session that has ended is dropped.
+
+        Call this only while a command or the start or end of a session is being applied, or a timer fires. Never call
+        it in a query.
 
         Args:
-            may_miss: whether a client that does not keep up may miss it. The handle hears the event GAP then, before
-                what comes later, and a `Subscription` calls `on_gap`. Too much of what must not be missed ends the
-                session.
+            may_miss: Whether the event may be dropped if the client does not keep up. The handle then receives a GAP
+                event before any later events, and a `Subscription` calls `on_gap`. If too many events that must not be
+                dropped are queued, the session ends.
         """
 
     def publish_to(
         self, handles: Iterable[tuple[int, int]], event_id: int, *arguments: Any, may_miss: bool = False
     ) -> None:
-        """`publish` to many handles, each a session's id and an instance: much quicker than one by one."""
+        """Send one event to many handles, given as (session id, instance) pairs.
+
+        This is much faster than calling `publish` for each handle.
+        """
 
     def encode_as(self, value: Any, kind: Any) -> bytes:
-        """Encode a value that programs read as `kind`: the same on all members, although the class of some has a field
-        more. Raises SerializationError for what is no `kind`, TooLargeError."""
+        """Encode a value that clients will decode as type `kind`.
+
+        All members produce the same bytes, even if the class has an additional field on some members.
+
+        Raises:
+            SerializationError: If the value is not of type `kind`.
+            TooLargeError: If the value is too large.
+        """
 
     def all_have(self, operation_id: int) -> bool:
-        """Whether the classes of all members have this command, as far as the log tells here."""
+        """Return whether the log records, at the current index, that every member's class has this command."""
 
 
 Hook = TypeVar("Hook", bound=Callable[..., None])
 
 
 def own_sessions(hook: Hook) -> Hook:
-    """Call this `expire` or `close` for sessions only that have sent commands to the resource.
+    """Mark an `expire` or `close` hook as needed only for sessions that have sent commands to the resource.
 
-    That is quicker where there are many resources. It may still be called for others, on one member and not on another:
-    it must do nothing then.
+    This makes ending a session faster if there are many resources. The hook may still be called for other sessions, and
+    on only some of the members, so it must do nothing in that case.
     """
     hook.__dict__["is_for_own_sessions"] = True
     return hook
 
 
 def found_sessions(hook: Hook) -> Hook:
-    """Mark a hook as `own_sessions` does, for a machine whose `restore` asks `Executor.session` for those that have
-    something here.
+    """Mark a hook like `own_sessions`, and declare that `restore` looks up every session that has state here.
 
-    Then the end of a session stays cheap after a snapshot, too, however many resources there are. Mark every hook.
+    The state machine's `restore` must call `Executor.session` for each such session. Ending a session then stays cheap
+    even after a snapshot is restored, however many resources there are. Apply this decorator to every session hook of
+    the state machine.
     """
     hook.__dict__["is_for_found_sessions"] = True
     return own_sessions(hook)
 
 
 def is_for_found_sessions(hook: Callable[..., None]) -> bool:
-    """Whether `found_sessions` has marked it."""
+    """Return whether `hook` was decorated with `found_sessions`."""
     return getattr(hook, "is_for_found_sessions", False)
 
 
 def is_for_own_sessions(hook: Callable[..., None]) -> bool:
-    """Whether `own_sessions` has marked it."""
+    """Return whether `hook` was decorated with `own_sessions` or `found_sessions`."""
     return getattr(hook, "is_for_own_sessions", False)
 
 
 class Derived:
-    """The base of what a state machine keeps only to be quick: an order, an index. Subclass it for what holds that.
+    """The base class for caches and indexes that a state machine derives from its state for speed.
 
-    It must follow from the rest of the state. Queries may change it, replicas may differ in it, and no snapshot
-    holds it. It must therefore not influence any result, event or timer. A machine that rebuilds it at any moment must
-    behave like one that never does. In particular, never count a limit on work in it, such as "skip at most 1,000
-    stale entries", because a rebuilt index has other stale entries.
+    A derived object must be computable from the rest of the state. Queries may change it, it may differ between
+    replicas, and snapshots do not include it. It must therefore not influence any result, event or timer. A state
+    machine that rebuilds it at any moment must behave like one that never does. In particular, never base a limit on
+    its contents, such as "skip at most 1,000 stale entries", because a rebuilt index has different stale entries.
     """
 
 
 class StatePart:
-    """A part of the state that is no plain data, such as a database or an array. Subclass it for what holds that.
+    """The base class for parts of a state machine's state that are not plain data, such as a database or an array.
 
-    The machine annotates the attribute, as all state, and makes the object in `__init__`. Its state goes into snapshots
-    as the object says. One in the body of the class is a descriptor that gives each machine its own, as `EventStream`.
+    The state machine annotates the attribute like any other state, and creates the object in `__init__`. The object
+    defines how its state is written to snapshots. An instance in the class body, such as an `EventStream`, acts as a
+    descriptor that gives each state machine its own object.
     """
 
     def snapshot(self) -> Iterable[Any]:
-        """The state as it is now, in parts that a serializer encodes; the same on every replica."""
+        """Return the current state as serializable parts, which must be identical on every replica."""
         raise NotImplementedError
 
     def restore(self, executor: "Executor", part: Any) -> None:
-        """Take one of these parts, in their order: on an object that was just made."""
+        """Load one of the parts that `snapshot` returned. It is called for each part in order, on a new object."""
         raise NotImplementedError
 
     @found_sessions
     def leave(self, session: "Session") -> None:
-        """A session has ended. This may be called for those only that have sent commands to the resource; marked with
-        `found_sessions`, also after a snapshot."""
+        """Handle the end of a session.
+
+        This may be called only for sessions that have sent commands to the resource. If it is decorated with
+        `found_sessions`, that also applies after a snapshot is restored.
+        """
 
     def restored_from_backup(self, executor: "Executor") -> None:
-        """The state continues as that of a new cluster, see `StateMachine.restored_from_backup`."""
+        """Handle the restore of the state into a new cluster. See `StateMachine.restored_from_backup`."""
 
 
 class Attributes(Protocol):
-    """The state of a machine that keeps it in annotated attributes; see `StateMachine.snapshot`."""
+    """Takes and restores snapshots of a state machine's annotated attributes. See `StateMachine.snapshot`."""
 
     def snapshot(self, machine: "StateMachine") -> list[Any]: ...
 
@@ -332,17 +379,21 @@ class Attributes(Protocol):
 
 
 def is_shipped(type_name: str) -> bool:
-    """Whether this is one of Copycat's own state machines."""
+    """Return whether `type_name` is the name of one of Copycat's built-in state machines."""
     return type_name.rpartition(".")[0] == "copycat"
 
 
 def levels_of(machines: "Iterable[type[StateMachine]]") -> dict[str, int]:
-    """The latest version of each type that can be upgraded, by name."""
+    """Return the latest version of each upgradable state machine type, by type name."""
     return {each.type_name: each.latest_version for each in machines if each.latest_version > each.type_version}
 
 
 def _errors_by_name(machine: str, errors: Iterable[Any]) -> dict[str, type[Exception]]:
-    """Raises ConfigurationError for what no client could be told."""
+    """Index a state machine's declared exception classes by name.
+
+    Raises:
+        ConfigurationError: If an element is not an exception class that a client could raise.
+    """
     found: dict[str, type[Exception]] = {}
     for error in errors:
         if not isinstance(error, type) or not issubclass(error, Exception) or issubclass(error, StopIteration):
@@ -355,7 +406,7 @@ HANDED_IN: Final = frozenset({"commit", "executor"})
 
 
 class _HandedIn:
-    """An attribute that a machine with `@command` or `@query` has at times. Where it has none, this says why."""
+    """A placeholder for `self.commit` or `self.executor` that raises a helpful AttributeError while it is unset."""
 
     def __init__(self, when: str) -> None:
         self._when = when
@@ -368,38 +419,42 @@ class _HandedIn:
 
 
 class StateMachine:
-    """The base of state machines, which do the same on all members of a cluster. Its operations are methods, see
-    `copycat.resource.command`, or registered by `configure`.
+    """The base class of replicated state machines, which compute the same state on every member of a cluster.
 
-    Override the session hooks when needed. Hooks run at one index everywhere, `expire` before `close`. An exception
-    raised by an operation becomes its result on every replica. Annotate the attributes that are the state, in the body
-    of the class, or override `snapshot` and `restore`.
+    Define operations as methods (see `copycat.resource.command`), or register them in `configure`. An exception raised
+    by an operation becomes its result on every replica. To declare the state, annotate its attributes in the class
+    body, or override `snapshot` and `restore`.
 
-    name: what the log and other programs know it by: `class Bank(StateMachine, name="acme.bank", version=1)`. A class
-    with methods that are operations has its own name unless it says another.
+    Override the session hooks as needed. They run at the same log index on every member, and `expire` runs before
+    `close`.
 
-    errors: classes of exceptions that programs get as themselves, and not as an ApplicationError, when an operation
-    raises them: `class Bank(StateMachine, errors=[OverdrawnError])`. The caller gets a new error of that class or
-    subclass, with the text only.
+    The class keyword `name` identifies the type in the log and to other programs: `class Bank(StateMachine,
+    name="acme.bank", version=1)`. For a class whose operations are methods, it defaults to the class name.
 
-    Quotas count the elements of its annotated dicts, lists and sets, or use `__len__` if the class has one.
+    The class keyword `errors` lists exception classes that callers receive with their original type instead of as an
+    ApplicationError: `class Bank(StateMachine, errors=[OverdrawnError])`. The caller receives a new instance of that
+    class or subclass, which carries only the message.
 
-    Another version is another type, unless the class can run the earlier ones too: `version=3, upgrades=1` continues
-    with resources of version 1, as they were, and becomes version 3 when every member has this class; see `upgrade`.
+    Each `version` is a separate type, unless the class can also run earlier versions. With `version=3, upgrades=1`, the
+    class runs existing resources of version 1 unchanged, and they become version 3 once every member has this class.
+    See `upgrade`.
+
+    Quotas count the elements of the annotated dicts, lists and sets, or use `__len__` if the class defines it.
     """
 
     type_name: ClassVar[str] = ""
-    type_version: ClassVar[int] = 1  # by which the catalog and clients know the type: the first that the class can run
+    # The earliest version that the class can run. The catalog and clients identify the type by this version.
+    type_version: ClassVar[int] = 1
     latest_version: ClassVar[int] = 1
     _errors: ClassVar[dict[str, type[Exception]]] = {}  # by name
     _attributes: Attributes  # set by the host that runs the machine
 
-    # Handed to machines whose methods are operations. In others these names are free.
+    # These attributes are injected into state machines whose operations are methods. Other classes may use the names.
     if TYPE_CHECKING:
         commit: Commit
         executor: Executor
 
-        # `create("bank", Bank)` is typed as a Bank, which has the operations. Its handle has these besides.
+        # `create("bank", Bank)` is typed as returning a Bank, for its operations. The handle also has these methods.
         def with_timeout(self, timeout: float | None) -> Self: ...
         def with_consistency(self, consistency: ConsistencyLevel) -> Self: ...
         def with_guard(self, guard: Any) -> Self: ...
@@ -442,71 +497,81 @@ class StateMachine:
         cls.latest_version = version
 
     def configure(self, executor: Executor) -> None:
-        """Register every operation."""
+        """Register the state machine's operations with `executor`."""
 
     def upgrade(self, version: int) -> None:
-        """Set the attributes that are new in `version`, which this resource has from now on.
+        """Initialize the attributes that are new in `version`, to which this resource is being upgraded.
 
-        Called on every member at one index, for each version after the first, one after another; for a resource that is
-        created later, right after `configure`. It may publish and set timers. What it raises is logged and ignored.
+        This is called at the same log index on every member, once for each version after the first, in order. For a
+        resource that is created later, it is called right after `configure`. It may publish events and schedule timers.
+        An exception is logged and ignored.
         """
 
     def register(self, session: Session) -> None:
-        """A session began."""
+        """Handle the start of a session."""
 
     def expire(self, session: Session) -> None:
-        """A session ended because nothing was heard from it. See also `own_sessions`."""
+        """Handle the expiry of a session whose client has stopped sending keep-alives. See also `own_sessions`."""
 
     def close(self, session: Session) -> None:
-        """A session ended, for whatever reason. See also `own_sessions`."""
+        """Handle the end of a session, for any reason. See also `own_sessions`."""
 
     def _ignores_end_of_session(self, _session_id: int) -> bool:
-        """Whether the end of this session certainly changes nothing. A session may have used very many resources."""
+        """Return whether the end of this session certainly leaves the state unchanged, so the hooks can be skipped.
+
+        This is an optimization for sessions that have used very many resources.
+        """
         return False
 
     def delete(self) -> None:
-        """The resource was deleted: release what this holds."""
+        """Release everything that the state machine holds, because its resource was deleted."""
 
     def restored_from_backup(self) -> None:
-        """The state continues as that of a new cluster, and every session of the old one has ended. What clients were
-        told there of later indices did not happen here. See `copycat restore`.
+        """Handle the restore of the state from a backup into a new cluster.
+
+        All sessions of the old cluster have ended. Clients may have seen results there that came after the backup, and
+        so never happened in this cluster. See `copycat restore`.
         """
 
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
     def snapshot(self) -> Iterable[Any]:
-        """The state, in parts that a serializer encodes. `restore` is handed equal ones.
+        """Return the state as serializable parts, which `restore` will later receive.
 
-        Return quickly, because nothing else happens meanwhile. A list is encoded at once, which suits a small state. An
-        iterator is asked for its parts a few at a time while commands continue, so it must go over copies made here:
-        `return iter_parts(executor.copy(self.entries))`, of entries that are replaced rather than changed. Parts of
-        some kilobytes are best. Their order must be the same on every replica: that of a dict is, that of a set is not.
+        Return quickly, because the member does nothing else in the meantime. A list is encoded immediately, which suits
+        a small state. An iterator is consumed a few parts at a time while commands continue, so it must iterate over
+        copies made during this call. For example, use `return iter_parts(executor.copy(self.entries))` for entries that
+        are replaced rather than mutated. Parts of a few kilobytes work best. Their order must be the same on every
+        replica, which is true for a dict but not for a set.
 
-        Without an override this is every attribute annotated in the body of the class, as `accounts: dict[str, int]`.
-        No command is applied until all are encoded, or copied: that is quicker for dicts and lists of plain values, and
-        of dataclasses whose fields are annotated as such. Annotations say how it is decoded. Left out are those of
-        ClassVar and Executor, and what is Derived. A StatePart says itself what it holds. Any other attribute, a
-        Session among them, is a SnapshotError: keep `session.id`.
+        By default, the snapshot contains every attribute that is annotated in the class body, such as `accounts:
+        dict[str, int]`, and the annotations determine how it is decoded. No command is applied until all attributes are
+        encoded or copied. Copying is faster, and is used for dicts and lists of plain values, or of dataclasses whose
+        fields are annotated as plain values.
+
+        Attributes annotated as ClassVar or Executor, and instances of Derived, are omitted. A StatePart provides its
+        own snapshot. Any other attribute causes a SnapshotError. That includes a Session: store `session.id` instead.
         """
         return self._attributes.snapshot(self)
 
     def _is_snapshot_exact(self) -> bool:
-        """Whether a machine that is restored from a snapshot taken now behaves like this one.
+        """Return whether a state machine restored from a snapshot taken now would behave exactly like this instance.
 
-        Only an old version of a shipped machine may say no, and only while some of its timers are overdue.
+        Only an old version of a built-in state machine may return False, and only while some of its timers are overdue.
         """
         return True
 
     def _count_ended_entries(self) -> int:
-        """Count the entries that clients no longer see, and that timers have yet to remove."""
+        """Return the number of entries that clients can no longer see, but that a timer has not yet removed."""
         return 0
 
     def restore(self, parts: Iterable[Any]) -> None:
-        """Become the state that `snapshot` handed over: once, on a machine that has just been configured.
+        """Load the state from the parts that `snapshot` returned.
 
-        Parts of `iter_parts` are read with `rows`: `for part in parts: self.entries.update(rows(part, 2))`.
+        This is called once, right after `configure`. Timers and sessions have already been restored, and
+        `Executor.timer` and `Executor.session` return them. An override must consume every part. An exception halts the
+        member.
 
-        Timers and sessions are there already: `Executor.timer` and `Executor.session` find them. An override takes
-        every part. What it raises stops the member.
+        Read parts that `iter_parts` created with `rows`: `for part in parts: self.entries.update(rows(part, 2))`.
         """
         self._attributes.restore(self, parts)

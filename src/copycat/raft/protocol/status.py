@@ -1,7 +1,6 @@
-"""Questions to servers that are neither commands nor queries, and the answers.
+"""Requests and responses other than commands and queries: status details, admin commands and state checks.
 
-Clients ask for details of the status, and for acts of administration. Members send each other hashes of their
-states, to compare them.
+Clients request status details and admin commands. Members exchange hashes of their states to detect divergence.
 
 Source: protocol §5.10, §8.10, §10.8.
 """
@@ -17,17 +16,19 @@ from copycat.raft.protocol.rights import Act
 
 
 class Details(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The details that a client asks for with the status, which then has `details`, a map with the same names.
+    """The optional details that a client can request along with a server's status.
 
-    They stand behind the request for the status, where earlier releases ignore them.
+    They are appended to the status request, where earlier releases ignore them. The response has a `details` map with
+    the same keys.
 
     Attributes:
-        history: how much was written in the last hour -> rows of `raft.server.status.Sample`.
-        sessions: to which member each of these is connected, and how long ago it was heard last -> rows of session,
-            member, ms. Only the leader knows.
-        quotas: how much is used of each -> rows as those of `Quotas.usage`. Likewise.
-        queries: operations as in a batch, to be answered by this member alone -> `StaleAnswer`. None: nothing is read;
-            of an empty list only how old the state is.
+        history: Whether to return the write activity of the last hour, as rows of `raft.server.status.Sample`.
+        sessions: The sessions for which to return rows of session id, connected member, and milliseconds since the last
+            contact. Only the leader has this information.
+        quotas: Whether to return the usage of each quota, in the row format of `Quotas.usage`. Only the leader has this
+            information.
+        queries: Encoded queries for this member to evaluate locally and return as a `StaleAnswer`. None requests no
+            read. An empty list requests only the age of the state.
     """
 
     history: bool = False
@@ -37,14 +38,14 @@ class Details(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class StaleAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """The answer of one member to queries, from what it has applied: committed, and perhaps old.
+    """The response to a stale read, which one member evaluates against its committed but possibly outdated state.
 
     Attributes:
-        index: of the log, up to which the state goes.
-        written_ms: when the last of that was written, in ms since 1970; 0 for an empty state.
-        age_ms: for so long the state may lack what was committed since; None if it has not been up to date since the
-            member started, and is that of its newest snapshot.
-        results: as those of a batch; None if they are too large together.
+        index: The log index up to which the state is applied.
+        written_ms: When that entry was written, in milliseconds since 1970, or 0 for an empty state.
+        age_ms: The state may lack entries that were committed within this many milliseconds. None means that the member
+            has not been up to date since it started, and has only the state of its newest snapshot.
+        results: The encoded results, as for a batch, or None if their total size is too large.
     """
 
     index: int
@@ -57,7 +58,11 @@ _decode_details = msgspec.msgpack.Decoder(Details).decode
 
 
 def decode_details(data: bytes) -> Details | None:
-    """Decode what follows a request for a status; None for nothing. Raises ProtocolError when it cannot be read."""
+    """Decode the details appended to a status request, or return None if `data` is empty.
+
+    Raises:
+        ProtocolError: If the data is malformed.
+    """
     try:
         return _decode_details(data) if data else None
     except UNREADABLE as error:
@@ -66,31 +71,34 @@ def decode_details(data: bytes) -> Details | None:
 
 DIGEST_BYTES = 16
 NOT_HASHED = b""
-"""In the place of a digest: this state could not be encoded, so it is not compared."""
+"""A placeholder digest for a section of the state that could not be encoded, and so is not compared."""
 
 Hashes = list[tuple[int, bytes]]
-"""Of each section of a state, in the order of the state.
+"""The (section id, digest) pairs of a member's state, in snapshot order.
 
-A state is hashed in sections, so that a difference has a name. Each state machine is a section, named by its target.
-Sections that belong to no state machine have negative names (`raft.machine.snapshot.Section`)."""
+The state is hashed in sections so that a divergence can be located. Each state machine is one section, whose id is its
+target. Other sections have negative ids (`raft.machine.snapshot.Section`).
+"""
 
 AttributeHash = tuple[int, str, bytes]
-"""A section, and one attribute of the state machine that it is, with its digest: so that a difference has a name."""
+"""A (section id, attribute name, digest) tuple, which locates a divergence within one state machine."""
 
 
 class Finding(enum.IntEnum):
-    """The findings of a leader about the state of a member. Ids are never reused."""
+    """The leader's conclusion from comparing a member's state hashes with the other members'. Ids are never reused."""
 
     EQUAL = 1
-    DIFFERS = 2  # this member's state is not that of a majority
-    NO_MAJORITY = 3  # whatever those say that have not answered
+    DIFFERS = 2  # this member's state differs from the majority's
+    NO_MAJORITY = 3  # no state can have a majority, whatever the remaining members report
 
 
 class StateReport(msgspec.Struct, frozen=True, array_like=True):
-    """One member's state when everything up to `index` was applied. `format`: what was hashed, and how.
+    """The hashes of one member's state after it has applied all entries up to `index`.
 
     Attributes:
-        attributes: those of state machines whose state is annotated attributes; none from members up to 0.4.
+        format: Identifies which data was hashed, and how.
+        attributes: The hashes of individual attributes, for state machines whose state is annotated attributes.
+            Releases up to 0.4 send none.
     """
 
     index: int
@@ -100,12 +108,14 @@ class StateReport(msgspec.Struct, frozen=True, array_like=True):
 
 
 class StateVerdict(msgspec.Struct, frozen=True, array_like=True):
-    """The leader's finding about all members, as one of them gets it.
+    """The result of the leader's comparison of all members' state hashes, as sent to one member.
 
     Attributes:
-        hashes: those of the majority where the receiver's differ; NOT_HASHED for what the majority does not have.
-        detail: for people: who the majority is; without one, who has what.
-        attributes: by section, the names of those that differ, as far as they are known.
+        hashes: The majority's hashes for the sections in which the receiver differs. A section that the majority lacks
+            has NOT_HASHED.
+        detail: A human-readable list of the members in the majority or, without a majority, of which members have which
+            state.
+        attributes: The names of the attributes that are known to differ, by section.
     """
 
     index: int
@@ -116,7 +126,10 @@ class StateVerdict(msgspec.Struct, frozen=True, array_like=True):
 
 
 def attributes_apart(one: StateReport, other: StateReport) -> dict[int, list[str]]:
-    """By section, the attributes in which these two differ; none where one of them does not tell."""
+    """Return the names of the attributes whose hashes differ between two state reports, by section.
+
+    An attribute that only one of the reports contains is ignored.
+    """
     theirs = {(section, name): digest for section, name, digest in other.attributes}
     found: dict[int, list[str]] = {}
     for section, name, digest in one.attributes:
@@ -130,7 +143,11 @@ _decode_verdict = msgspec.msgpack.Decoder(StateVerdict).decode
 
 
 def decode_report(data: bytes) -> StateReport:
-    """Raises ProtocolError."""
+    """Decode a member's report of its state hashes.
+
+    Raises:
+        ProtocolError: If the data is malformed.
+    """
     try:
         return _decode_report(data)
     except UNREADABLE as error:
@@ -138,7 +155,11 @@ def decode_report(data: bytes) -> StateReport:
 
 
 def decode_verdict(data: bytes) -> StateVerdict:
-    """Raises ProtocolError."""
+    """Decode the leader's verdict on a member's state hashes.
+
+    Raises:
+        ProtocolError: If the data is malformed.
+    """
     try:
         return _decode_verdict(data)
     except UNREADABLE as error:
@@ -146,14 +167,20 @@ def decode_verdict(data: bytes) -> StateVerdict:
 
 
 class AccessRequest(msgspec.Struct, frozen=True):
-    """An act of administration that a client asks for, of users and permissions, and what it is about."""
+    """A client's request to run an admin command, such as granting a right, with the command's arguments."""
 
     act: Act
     arguments: list[str | int] = []
 
 
 class AccessOutcome(msgspec.Struct, frozen=True, omit_defaults=True):
-    """`error` is empty when it is done; `is_final` tells whether asking again may help. `found`: what was asked for."""
+    """The response to an admin command.
+
+    Attributes:
+        error: The reason why the command failed, or "" if it succeeded.
+        is_final: Whether retrying the request is useless.
+        found: The command's result, if it has one.
+    """
 
     index: int = 0
     error: str = ""
@@ -166,7 +193,11 @@ _decode_access_outcome = msgspec.msgpack.Decoder(AccessOutcome).decode
 
 
 def decode_access_request(data: bytes) -> AccessRequest:
-    """Raises ProtocolError."""
+    """Decode a request to run an admin command.
+
+    Raises:
+        ProtocolError: If the data is malformed.
+    """
     try:
         return _decode_access(data)
     except UNREADABLE as error:
@@ -174,7 +205,11 @@ def decode_access_request(data: bytes) -> AccessRequest:
 
 
 def decode_access_outcome(data: bytes) -> AccessOutcome:
-    """Raises ProtocolError."""
+    """Decode the response to an admin command.
+
+    Raises:
+        ProtocolError: If the data is malformed.
+    """
     try:
         return _decode_access_outcome(data)
     except UNREADABLE as error:

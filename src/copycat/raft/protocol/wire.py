@@ -1,13 +1,13 @@
-"""The bytes of every frame: one tag byte, then what belongs to the tag. Tags are never reused.
+"""The wire format of frames, each of which is a tag byte followed by a payload. Tags are never reused.
 
-Members exchange consensus messages (`message_wire`). Clients exchange frames with any server. FORWARD and RELAY carry a
-client's frame from a follower to its leader, and the answer back, unread. Frames that are sent once per batch of
-commands have fixed headers (struct), so that a follower reads a few integers and copies the rest. The others are
-MessagePack.
+Members exchange Raft messages (see `message_wire`). Clients exchange frames with any server. FORWARD carries a client's
+frame from a follower to the leader, and RELAY carries the response back, both without decoding it. Frames that are sent
+once per batch of commands have fixed `struct` headers, so that a follower only reads a few integers and copies the
+rest. All other frames use MessagePack.
 
-Snapshots, which are files as well, consist of chunks of records.
+This module also encodes the records of a snapshot as chunks, which are both stored and sent.
 
-For bytes that it cannot read, every decoder raises ProtocolError and nothing else.
+Every decoder raises ProtocolError, and no other exception, for malformed input.
 
 Source: protocol §5.1, §5.8, §8.4, §10.8, §10.9, §10.11.
 """
@@ -38,7 +38,7 @@ from copycat.raft.protocol.rights import UNKNOWN_CALLER, Caller
 
 
 class Tag(enum.IntEnum):
-    """The first byte of a frame."""
+    """The frame type, which is the first byte of every frame."""
 
     POLL_REQUEST = 1
     POLL_RESPONSE = 2
@@ -48,15 +48,15 @@ class Tag(enum.IntEnum):
     APPEND_RESPONSE = 6
     FORWARD = 7  # route u64, then the client's frame
     RELAY = 8  # route u64, then the frame for that client
-    IDENTITY = 9  # a hello again, because the sender's cluster has formed since
+    IDENTITY = 9  # a repeated handshake, because the sender's cluster has formed since the first
     INSTALL = 10
     INSTALL_RESPONSE = 11
     TIMEOUT_NOW = 12
     STATE_REPORT = 13
     STATE_VERDICT = 14
-    FORWARD_MANY = 15  # clients' frames of one size, each after its route u64
-    RELAY_MANY = 64  # likewise, frames for clients
-    # a client to any server
+    FORWARD_MANY = 15  # several client frames of equal size, each preceded by its route u64
+    RELAY_MANY = 64  # the same, for frames to clients
+    # From a client to any server.
     REGISTER = 16
     BATCH = 18
     KEEP_ALIVE = 19
@@ -67,9 +67,9 @@ class Tag(enum.IntEnum):
     CHANGE_MEMBERS = 24
     BACKUP = 28
     BACKUP_READ = 29
-    AS = 30  # between members: whose the client's frame is that follows, within FORWARD and FORWARD_MANY
+    AS = 30  # within FORWARD and FORWARD_MANY: identifies the caller of the client frame that follows
     ACCESS = 31
-    # a server to a client
+    # From a server to a client.
     REGISTERED = 32
     RESULTS = 34
     REJECTED = 35
@@ -90,52 +90,56 @@ class Tag(enum.IntEnum):
 
 
 class Reason(enum.IntEnum):
-    """The reason why a server refused before anything was appended. Ids are never reused."""
+    """The reason why a server refused a request without appending it to the log. Ids are never reused."""
 
     NO_LEADER = 1  # wait for LEADER, or try another server
-    GAP = 2  # send again from the sequence named
-    OVERLOADED = 3  # send again from the sequence named, later
+    GAP = 2  # resend from the given sequence number
+    OVERLOADED = 3  # resend from the given sequence number after a delay
     UNKNOWN_SESSION = 4  # the session has ended
     TOO_LARGE = 5
     MALFORMED = 6
-    STALE = 7  # a query's server cannot answer at this freshness
-    UNAVAILABLE = 8  # this server cannot do it, and the detail says why
-    NO_SPACE = 9  # send this very batch again, or others in its place, when the leader's disk has room
-    # The same, but only what frees memory is worth sending; also beyond a quota. To sessions from Level.MEMORY_TOLD on.
+    STALE = 7  # the server's state is too stale for the query's consistency level
+    UNAVAILABLE = 8  # this server cannot handle the request; the detail gives the reason
+    NO_SPACE = 9  # resend this batch, or replacements for it, once the leader's disk has space
+    # Like NO_SPACE, but commands that free memory are still accepted. It is also used when a quota is exceeded. Only
+    # sessions at Level.MEMORY_TOLD or above receive it.
     NO_MEMORY = 10
-    QUOTA = 11  # the user has as many sessions as it may have; to clients from Level.QUOTAS on
+    QUOTA = 11  # the user has reached its session quota; sent to clients from Level.QUOTAS on
 
 
 REQUEST_BITS = 40
-"""A request's number counts within so many bits; those above say whose it is, where several share a connection."""
+"""The number of low bits of a request id that hold the counter.
+
+The higher bits identify the client when several clients share a connection.
+"""
 
 HEADER_BATCH = Struct("<BQQQI")  # tag, session, first sequence, ack, count; then the blob
 HEADER_RESULTS = Struct("<BQQIQQ")  # tag, session, first sequence, count, index of the last, event index; then results
-HEADER_REJECTED = Struct("<BQQB")  # tag, session, sequence to go on from, reason; then UTF-8 detail
+HEADER_REJECTED = Struct("<BQQB")  # tag, session, sequence to resume from, reason; then UTF-8 detail
 HEADER_QUERY = Struct("<BQQQQBI")  # tag, request, session, sequence, floor, consistency, count; then the blob
 HEADER_ANSWER = Struct("<BQQQ")  # tag, request, index, event index; then results
 HEADER_QUERY_REFUSED = Struct("<BQB")  # tag, request, reason; then UTF-8 detail
 HEADER_FORWARD = Struct("<BQ")  # tag, route; then a frame
 HEADER_RELAY = HEADER_FORWARD
-HEADER_MANY = Struct("<BI")  # tag, size; then so often a route u64 and a frame of that size
+HEADER_MANY = Struct("<BI")  # tag, size; then pairs of a route u64 and a frame of that size
 HEADER_REGISTER = Struct("<B16sI")  # tag, nonce, timeout in milliseconds; then `entries.CLIENT_LEVEL`
 HEADER_REGISTERED = Struct("<B16sQ16sI")  # tag, nonce, session, secret, timeout in milliseconds
 HEADER_REGISTER_REFUSED = Struct("<B16sB")  # tag, nonce, reason; then UTF-8 detail
-HEADER_KEEP_ALIVE = Struct("<BI")  # tag, count; then so many KEPT_ALIVE
+HEADER_KEEP_ALIVE = Struct("<BI")  # tag, count; then `count` KEEP_ALIVE_ENTRY records
 KEPT_ALIVE = Struct("<Q16sQQQ")  # session, secret, ack, event ack, stamp
 HEADER_UNREGISTER = Struct("<BQ16s")  # tag, session, secret
-HEADER_KEPT = Struct("<BI")  # tag, count; then so many KEPT_SESSION
-KEPT_SESSION = Struct("<QQ")  # session, the newest stamp that came with a keep-alive of its
-HEADER_ENDED = Struct("<BQB")  # tag, session, why
-# tag, session, index of the last batch delivered; then, if not none, how many events of the next one (u32)
+HEADER_KEPT = Struct("<BI")  # tag, count; then `count` KEEP_ALIVE_ACK_ENTRY records
+KEPT_SESSION = Struct("<QQ")  # session, the stamp of its latest keep-alive
+HEADER_ENDED = Struct("<BQB")  # tag, session, reason
+# tag, session, index of the last batch delivered; then, unless 0, the events delivered of the next batch (u32)
 HEADER_EVENTS_AFTER = Struct("<BQQ")
 HEADER_EVENTS = Struct("<BQQ")  # tag, session, index of the batch before the first; then batches of events
-# As EVENTS, then: their index, how many events of it come before these, whether these are its last; then events.
+# Like HEADER_EVENTS, plus the batch's index, its number of earlier events, and a last-part flag; then the events.
 HEADER_EVENTS_PART = Struct("<BQQQI?")
 HEADER_STATUS = Struct("<BQ")  # tag, request
 HEADER_CHANGE = HEADER_STATUS  # tag, request; then a map
 HEADER_ACCESS = HEADER_STATUS  # tag, request; then a map
-HEADER_AS = Struct("<BB")  # tag, length; then name and number of a Caller, with a space between; then a frame
+HEADER_AS = Struct("<BB")  # tag, length; then the Caller as "name serial"; then a frame
 HEADER_BACKUP = Struct("<BQ")  # tag, request
 HEADER_BACKUP_READ = Struct("<BQQI")  # tag, request, offset, length
 HEADER_BACKUP_READY = Struct("<BQQQ")  # tag, request, index, size in bytes
@@ -153,7 +157,11 @@ encode_msgpack = msgspec.msgpack.Encoder(enc_hook=_encode_shared_event).encode
 
 
 def unpack(header: Struct, frame: bytes) -> tuple[Any, ...]:
-    """The fields of a fixed header, the tag included. Raises ProtocolError when the frame is shorter."""
+    """Unpack the fixed header of a frame, including the tag.
+
+    Raises:
+        ProtocolError: If the frame is shorter than the header.
+    """
     try:
         return header.unpack_from(frame)
     except struct.error:
@@ -162,7 +170,11 @@ def unpack(header: Struct, frame: bytes) -> tuple[Any, ...]:
 
 
 def keep_alives_of(frame: bytes) -> bytes:
-    """Read a KEEP_ALIVE frame: a KEPT_ALIVE of each session. Raises ProtocolError if they are not as many."""
+    """Return the packed per-session entries of a KEEP_ALIVE frame.
+
+    Raises:
+        ProtocolError: If the frame's length does not match its count of sessions.
+    """
     _, count = unpack(HEADER_KEEP_ALIVE, frame)
     if len(frame) != HEADER_KEEP_ALIVE.size + count * KEPT_ALIVE.size:
         raise ProtocolError(f"a keep-alive of {len(frame)} bytes cannot hold {count} sessions")
@@ -170,11 +182,11 @@ def keep_alives_of(frame: bytes) -> bytes:
 
 
 _ROUTE = Struct("<Q")
-MANY_BYTES_MAX = 256 * 1024  # that travel in one frame, or a single one that is larger
+MANY_BYTES_MAX = 256 * 1024  # the size of a combined frame, unless a single client frame is larger
 
 
 def encode_many(tag: Tag, frames: list[tuple[int, bytes]]) -> list[bytes]:
-    """Frames for or from many clients, each with its route, as few frames between members: those of one size as one."""
+    """Combine many (route, client frame) pairs into few frames between members, grouping frames of equal size."""
     sizes: dict[int, list[bytes]] = {}
     for route, frame in frames:
         sizes.setdefault(len(frame), []).append(_ROUTE.pack(route) + frame)
@@ -187,7 +199,11 @@ def encode_many(tag: Tag, frames: list[tuple[int, bytes]]) -> list[bytes]:
 
 
 def decode_many(frame: bytes) -> Iterator[tuple[int, bytes]]:
-    """The routes and the frames. Raises ProtocolError, before the first."""
+    """Return an iterator over the (route, client frame) pairs in a FORWARD_MANY or RELAY_MANY frame.
+
+    Raises:
+        ProtocolError: If the frame is malformed. It is raised immediately, not during iteration.
+    """
     _, size = unpack(HEADER_MANY, frame)
     try:
         return Struct(f"<Q{size}s").iter_unpack(memoryview(frame)[HEADER_MANY.size :])
@@ -199,7 +215,7 @@ CALLER_BYTES_MAX = 255
 
 
 def encode_caller(caller: Caller) -> bytes:
-    """Encode what goes before a client's frame that is passed on; b"" for an unknown caller."""
+    """Encode the prefix that identifies the caller of a forwarded frame. It is empty for an unknown caller."""
     if not caller.name:
         return b""
     text = f"{caller.name} {caller.serial}".encode()
@@ -210,7 +226,11 @@ _AS = bytes([Tag.AS])
 
 
 def split_caller(frame: bytes) -> tuple[Caller, bytes]:
-    """Split a frame that was passed on into its caller and the frame itself. Raises ProtocolError."""
+    """Split a forwarded frame into its caller and the client's original frame.
+
+    Raises:
+        ProtocolError: If the caller prefix is malformed.
+    """
     if frame[:1] != _AS:
         return UNKNOWN_CALLER, frame
     _, length = unpack(HEADER_AS, frame)
@@ -225,7 +245,7 @@ def split_caller(frame: bytes) -> tuple[Caller, bytes]:
 
 
 def join_array(items: list[bytes]) -> bytes:
-    """The MessagePack array of elements encoded before: the very bytes encoding them together would have made."""
+    """Join already encoded elements into a MessagePack array, with the same bytes as encoding them together."""
     count = len(items)
     if count == 1:
         return b"\x91" + items[0]
@@ -240,18 +260,25 @@ def join_array(items: list[bytes]) -> bytes:
 
 NO_RESOURCE = 1 << 62
 NOTHING = encode_msgpack([NO_RESOURCE, 0, 0])
-"""A no-op: a command to a resource that never existed. It uses up a sequence number."""
+"""An encoded no-op command that only consumes a sequence number. It targets a resource that never exists."""
 
 DEPTH_MAX = 64
-"""How deep the arguments of an operation may be nested. A number of our own: where an interpreter gives up depends on
-its version and on its stack, and replicas must agree on what is a batch."""
+"""The maximum nesting depth of an operation's arguments.
+
+The limit is explicit because an interpreter's own recursion limit depends on its version and its stack, and all
+replicas must agree on which batches are valid.
+"""
 
 _TOO_DEEP = f"a batch holds an operation whose arguments are nested deeper than {DEPTH_MAX}"
 
-ERROR_EXTENSION = 1  # in results: an operation failed; the data is msgpack [kind, message]
+ERROR_EXTENSION = 1  # the MessagePack extension type of a failed result; its data is [kind, message]
 
 FAILURE_HEADS = {Outcome.UNKNOWN: b"\x92", Outcome.NOT_APPLIED: b"\xdc\0\2", Outcome.APPLIED: b"\xdd\0\0\0\2"}
-"""How that array begins says whether the operation had. It is an array of two in any case: earlier clients read it."""
+"""The MessagePack array header of an encoded failure, for each outcome of the operation.
+
+The three headers are equivalent encodings of a two-element array, so clients of earlier releases can decode all of
+them.
+"""
 
 
 def _encode_special(value: Any) -> msgspec.msgpack.Ext | msgspec.Raw:
@@ -286,9 +313,14 @@ _decode_plain_operations = msgspec.msgpack.Decoder(list[list[bytes | int | float
 
 
 def decode_operations(blob: bytes) -> list[list[Any]]:
-    """The operations of a batch: one decode call for all. Raises ProtocolError, on every replica alike."""
+    """Decode all operations of a batch in a single call.
+
+    Raises:
+        ProtocolError: If the batch is malformed or nested too deeply. Every replica raises it for the same input.
+    """
     try:
-        return _decode_plain_operations(blob)  # what cannot be too deep: so are those of the shipped resources
+        # Fast path: flat arguments, as the built-in resources use, need no depth check.
+        return _decode_plain_operations(blob)
     except UNREADABLE:
         pass
     try:
@@ -304,7 +336,7 @@ def decode_operations(blob: bytes) -> list[list[Any]]:
 
 
 def _is_deeper(values: list[Any], levels: int) -> bool:
-    """Whether arrays and maps within `values` are nested deeper than `levels`."""
+    """Return whether the arrays and maps in `values` are nested more than `levels` deep."""
     for _ in range(levels + 1):
         nested: list[Any] = [each for each in values if type(each) in (list, tuple, dict)]
         if not nested:
@@ -315,10 +347,10 @@ def _is_deeper(values: list[Any], levels: int) -> bool:
 
 
 def encode_results(results: list[Any], is_marked: bool = False) -> bytes:
-    """The results of a batch, one encode call for all; one that cannot be encoded becomes a Failure in its place.
+    """Encode all results of a batch in a single call, replacing any unencodable result with a failure.
 
     Args:
-        is_marked: whether Failures tell their outcome. In what is kept they do from Level.REFUSALS_MARKED on.
+        with_outcomes: Whether failures include their outcome. Stored results do so from Level.REFUSALS_MARKED on.
     """
     encode = _encode_marked_results if is_marked else _encode_results
     try:
@@ -336,7 +368,11 @@ def _encodable(result: Any) -> Any:
 
 
 def decode_results(data: bytes) -> list[Any]:
-    """The results of a batch, Failures among them. Raises ProtocolError."""
+    """Decode the results of a batch. A failed operation's result is an `OperationFailure`.
+
+    Raises:
+        ProtocolError: If the data is malformed.
+    """
     try:
         return _result_decoder.decode(data)
     except (*UNREADABLE, ValueError) as error:
@@ -347,14 +383,14 @@ def decode_results(data: bytes) -> list[Any]:
 
 
 class Events(Protocol):
-    """The events of one index that a session is sent: `machine.sessions.EventBatch`."""
+    """The events published to one session at one log index. `machine.sessions.EventBatch` implements this."""
 
     index: int
     events: list[bytes]
 
 
 def encode_events(session: int, previous: int, batches: Iterable[Events]) -> bytes:
-    """An EVENTS frame. Each batch is an array: its index, then its events, which were encoded when published."""
+    """Encode an EVENTS frame. Each batch becomes an array of its log index and its already encoded events."""
     packed = [_join_events([encode_msgpack(batch.index), *batch.events]) for batch in batches]
     return HEADER_EVENTS.pack(Tag.EVENTS, session, previous) + join_array(packed)
 
@@ -362,12 +398,16 @@ def encode_events(session: int, previous: int, batches: Iterable[Events]) -> byt
 def _join_events(items: list[bytes]) -> bytes:
     try:
         return join_array(items)
-    except TypeError:  # one is a SharedEvent, which is too rare to look for first
+    except TypeError:  # an item is a SharedEvent, which is too rare to check for in advance
         return join_array(list(map(bytes, items)))
 
 
 def decode_events(frame: bytes) -> list[list[Any]]:
-    """The batches of an EVENTS frame: [index, [target, instance, event id, *arguments], ...]. Raises ProtocolError."""
+    """Decode an EVENTS frame into batches of the form `[index, [target, instance, event id, *arguments], ...]`.
+
+    Raises:
+        ProtocolError: If the frame is malformed.
+    """
     batches = _decode_arrays(frame, HEADER_EVENTS)
     are_numbered = all(batches) and _INTEGER.issuperset([type(batch[0]) for batch in batches])
     if not are_numbered or not _are_events([event for batch in batches for event in batch[1:]]):
@@ -376,12 +416,19 @@ def decode_events(frame: bytes) -> list[list[Any]]:
 
 
 def encode_events_part(session: int, previous: int, index: int, before: int, events: list[bytes], last: bool) -> bytes:
-    """An EVENTS_PART frame: some events of one index, which follow the first `before`."""
+    """Encode an EVENTS_PART frame with some of the events at `index`, of which `before` were sent earlier."""
     return HEADER_EVENTS_PART.pack(Tag.EVENTS_PART, session, previous, index, before, last) + _join_events(events)
 
 
 def decode_events_part(frame: bytes) -> tuple[int, int, bool, list[Any]]:
-    """(index, before, last, events) of an EVENTS_PART frame. Raises ProtocolError."""
+    """Decode an EVENTS_PART frame.
+
+    Returns:
+        The log index, the number of earlier events at that index, whether this is the last part, and the events.
+
+    Raises:
+        ProtocolError: If the frame is malformed.
+    """
     _, _, _, index, before, last = unpack(HEADER_EVENTS_PART, frame)
     events = _decode_arrays(frame, HEADER_EVENTS_PART)
     if not events or not _are_events(events):
@@ -404,12 +451,16 @@ def _are_events(events: list[Any]) -> bool:
     return _LIST.issuperset(map(type, events)) and min(map(len, events), default=3) >= 3
 
 
-# -- who leads ---------------------------------------------------------------------------------------------------------
+# -- leader notices ----------------------------------------------------------------------------------------------------
 
 
 class LeaderNotice(msgspec.Struct, frozen=True):
-    """A notice of who leads, as one server knows it. `leader` is empty while it knows none; `members` maps ids to
-    addresses."""
+    """A server's notification to its clients of the current leader and members.
+
+    Attributes:
+        leader: The leader's id, or "" if the server knows of no leader.
+        members: The members' addresses, by id.
+    """
 
     term: int
     leader: str
@@ -421,12 +472,16 @@ _notice_decoder = msgspec.msgpack.Decoder(LeaderNotice)
 
 
 def encode_notice(notice: LeaderNotice) -> bytes:
-    """A LEADER frame."""
+    """Encode a LEADER frame."""
     return _LEADER_TAG + encode_msgpack(notice)
 
 
 def decode_notice(frame: bytes) -> LeaderNotice:
-    """Decode a LEADER frame. Raises ProtocolError."""
+    """Decode a LEADER frame.
+
+    Raises:
+        ProtocolError: If the frame is malformed.
+    """
     try:
         return _notice_decoder.decode(frame[1:])
     except UNREADABLE as error:
@@ -436,22 +491,31 @@ def decode_notice(frame: bytes) -> LeaderNotice:
 # -- snapshots ---------------------------------------------------------------------------------------------------------
 
 CHUNK_BYTES: Final = 64 << 10
-"""A chunk ends when it is larger: some hundred microseconds of work, so that it can be made between two turns."""
+"""The size at which a snapshot chunk is finished.
+
+Encoding this much takes a few hundred microseconds, which fits between two event-loop iterations.
+"""
 
 PIECE_BYTES: Final = 256 << 10
-"""What a record may be, or else is cut to: so no chunk is larger than both together, and a little."""
+"""The maximum size of a snapshot record. A larger record is split into fragments of this size.
 
-PIECE: Final = 0  # in the place of a record's kind
+A chunk is therefore at most slightly larger than CHUNK_BYTES plus this size.
+"""
+
+PIECE: Final = 0  # the record type that marks a fragment of a larger record
 
 _decode_chunk = msgspec.msgpack.Decoder(list[list[Any]]).decode
 _decode_record = msgspec.msgpack.Decoder(list[Any]).decode
 
 
 def encode_chunks(records: Iterable[list[Any]], chunk_bytes: int = CHUNK_BYTES) -> Iterator[bytes]:
-    """The records of a snapshot as chunks, each a MessagePack array that can be read by itself.
+    """Lazily encode the records of a snapshot as chunks, each of which is a self-contained MessagePack array.
 
-    A chunk has `chunk_bytes` to 256 KiB more, the last one 1 byte or more; each is made when it is asked for. b"" for
-    NOT_YET. A record that is larger than a chunk is split into pieces: [PIECE, bytes, whether more follow].
+    A record that is too large is split into fragments of the form `[FRAGMENT_KIND, bytes, whether more follow]`.
+
+    Yields:
+        Chunks of between `chunk_bytes` and 256 KiB more, except for the last chunk, which has at least 1 byte. Each
+        RECORD_PENDING in `records` yields b"".
     """
     waiting: list[bytes] = []
     size = 0
@@ -471,7 +535,11 @@ def encode_chunks(records: Iterable[list[Any]], chunk_bytes: int = CHUNK_BYTES) 
 
 
 def decode_chunks(chunks: Iterable[bytes]) -> Iterator[list[Any]]:
-    """The records of these chunks, as they come. Raises ProtocolError."""
+    """Lazily decode the chunks of a snapshot into records, reassembling fragmented records.
+
+    Raises:
+        ProtocolError: If a chunk is malformed, or a fragmented record is incomplete.
+    """
     pieces: _RecordInPieces | None = None
     arguments: dict[memoryview, memoryview] = {}
     for chunk in chunks:
@@ -501,18 +569,19 @@ _BYTES_HEAD = re.compile(rb"\xc4.|\xc5..|\xc6....", re.DOTALL)
 
 
 class _RecordInPieces:
-    """Collects the pieces of one record of a snapshot.
+    """Reassembles a large snapshot record from its fragments.
 
-    The events of one index are decoded as they arrive. The snapshot has a copy for each handle, which together may be
-    far larger than the memory of a member, so events that differ only in their handle share their bytes again.
+    A record of events is decoded as its fragments arrive. The snapshot has a copy of each event for every handle, and
+    together the copies may far exceed a member's memory. Events that differ only in their handle therefore share their
+    payload again.
 
     Args:
-        arguments: What follows the handle in each large event of this snapshot so far.
+        arguments: The payloads of the large events seen so far in this snapshot, used for deduplication.
     """
 
     def __init__(self, arguments: dict[memoryview, memoryview]) -> None:
         self._arguments = arguments
-        self._head = b""  # of a record of events
+        self._head = b""  # the header, if this is a record of events
         self._events: list[bytes | SharedEvent] = []
         self._rest = bytearray()
 
@@ -539,7 +608,11 @@ class _RecordInPieces:
         return event if first is own else SharedEvent(head[0], first)
 
     def decode(self) -> list[Any]:
-        """Return the record. Raises ProtocolError."""
+        """Decode and return the complete record.
+
+        Raises:
+            ProtocolError: If the record is malformed.
+        """
         self._rest[:0] = self._head + encode_msgpack(None) * len(self._events)
         record = _read_chunk(_decode_record, self._rest)
         if self._events:
@@ -548,7 +621,7 @@ class _RecordInPieces:
 
 
 def _encode_record(record: list[Any]) -> Iterator[bytes]:
-    """One record, whole or in pieces."""
+    """Yield the encoding of one snapshot record, split into fragment records if it is too large."""
     parts = iter(encode_in_parts(record))
     first: list[bytes] = []
     size = 0
@@ -565,10 +638,10 @@ def _encode_record(record: list[Any]) -> Iterator[bytes]:
 
 
 def encode_in_parts(record: list[Any]) -> Iterable[bytes]:
-    """Encode a record of a snapshot as parts that follow one another.
+    """Encode a snapshot record as byte strings whose concatenation is its MessagePack encoding.
 
-    If the record ends with a list, such as the events of an index, each member is encoded when it is asked for: all
-    together may be far larger than the memory that they take.
+    If the record ends with a list, such as the events of one index, the list's elements are encoded lazily. Their total
+    encoded size may far exceed the memory that they occupy.
     """
     last = record[-1]
     if last.__class__ is Pieces:
@@ -580,7 +653,7 @@ def encode_in_parts(record: list[Any]) -> Iterable[bytes]:
 
 
 def _packed(kind: int, part: Pieces) -> list[bytes]:
-    """[kind, bytes of [name, bytes]], not joined."""
+    """Encode the record `[kind, <encoding of [name, bytes]>]` as a list of byte strings, without joining them."""
     inner = [array_header(2), encode_msgpack(part.name), _bytes_header(part.pieces), *part.pieces]
     return [array_header(2), encode_msgpack(kind), _bytes_header(inner), *inner]
 
@@ -590,7 +663,7 @@ def _bytes_header(pieces: Sequence[bytes]) -> bytes:
 
 
 def _cut(parts: Iterable[bytes]) -> Iterator[bytes]:
-    """The same bytes in pieces of PIECE_BYTES, the last one of the rest."""
+    """Regroup `parts` into fragments of FRAGMENT_BYTES each. The last fragment may be shorter."""
     waiting = bytearray()
     for part in parts:
         for start in range(0, len(part), PIECE_BYTES):
@@ -616,15 +689,20 @@ SEQUENCE_MAX = 2**64 - 1
 
 
 def instead_of(head: bytes, size: int, limit: int) -> bytes | None:
-    """The frame to a client that stands for one of `size` bytes which begins with `head`; None: nothing can.
+    """Return an error frame to replace a frame to a client that exceeds the size limit, or None if there is none.
 
-    Clients share connections, so a frame that is larger than a transport allows must not end the connection. It only
-    fails the call that it belongs to: the server that cannot send an answer, or the client that cannot receive it, uses
-    this frame instead, which says so.
+    Clients share connections, so an oversized frame must fail only its own call and not close the connection. The
+    server that cannot send the frame, or the client that cannot receive it, uses the replacement instead.
 
-    Queries are refused: the client asks for less at a time, or fails the one that is too large by itself. A command
-    whose result is too large by itself was applied. Several share a large frame only below Level.RESULTS_IN_PARTS: what
-    became of them is unknown. A session that cannot be sent its events ends, as one that missed some.
+    - Queries are refused. The client then sends fewer queries at a time, or fails a query that is too large by itself.
+    - A single command fails with an error which says that it was applied.
+    - Several commands, which share a large frame only below Level.RESULTS_IN_PARTS, fail with an unknown outcome.
+    - A session whose events cannot be sent ends, as if it had missed events.
+
+    Args:
+        head: The first bytes of the oversized frame.
+        size: The size of the oversized frame.
+        limit: The transport's maximum frame size.
     """
     why = f"{size} bytes in a frame exceed the limit of {limit}, which max_frame= of a transport sets"
     try:
@@ -639,6 +717,6 @@ def instead_of(head: bytes, size: int, limit: int) -> bytes | None:
         if head[0] in (Tag.EVENTS, Tag.EVENTS_PART):
             _, session, _ = HEADER_EVENTS.unpack_from(head)
             return HEADER_REJECTED.pack(Tag.REJECTED, session, SEQUENCE_MAX, Reason.TOO_LARGE) + why.encode()
-    except (IndexError, StructError):  # too short for what it is
+    except (IndexError, StructError):  # `head` is too short for its frame type
         pass
     return None
