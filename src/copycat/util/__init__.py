@@ -1,1 +1,1 @@
-"""Small tools for all packages. They know nothing about Raft, connections or disks."""
+"""General-purpose helpers for all packages. They do not depend on Raft, the transport or the storage layer."""

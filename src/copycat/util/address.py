@@ -10,10 +10,14 @@ PORT_MAX = 65_535
 
 
 class Address(DataStruct, frozen=True, order=True):
-    """An address at which a server listens. `host` is a name or an IP address without brackets; `port` is 0..65535.
+    """The host and port at which a server listens.
 
-    Port 0 means any free port, and makes sense for listening only.
-    Raises: ConfigurationError for an empty host, a host with spaces or brackets, or a port out of range.
+    Attributes:
+        host: A host name, or an IP address without brackets.
+        port: A port from 0 to 65535. Port 0 means any free port, and is meaningful only for listening.
+
+    Raises:
+        ConfigurationError: If the host is empty or contains spaces or brackets, or the port is out of range.
     """
 
     host: str
@@ -27,9 +31,10 @@ class Address(DataStruct, frozen=True, order=True):
 
     @classmethod
     def parse(cls, text: str) -> "Address":
-        """Read `host:port`; an IPv6 host needs brackets, `[::1]:5001`.
+        """Parse `host:port`. An IPv6 host needs brackets, as in `[::1]:5001`.
 
-        Raises: ConfigurationError, naming what is wrong with the text.
+        Raises:
+            ConfigurationError: If the text is malformed.
         """
         host, colon, port = text.strip().rpartition(":")
         if not colon or not host:
@@ -44,7 +49,7 @@ class Address(DataStruct, frozen=True, order=True):
 
     @property
     def is_numeric(self) -> bool:
-        """True when the host is an IP address, so that there is nothing to look up."""
+        """Whether the host is an IP address, which needs no DNS lookup."""
         try:
             ipaddress.ip_address(self.host)
         except ValueError:
@@ -53,22 +58,25 @@ class Address(DataStruct, frozen=True, order=True):
 
     @property
     def is_loopback(self) -> bool:
-        """True when only this host can reach it. A name other than `localhost` counts as reachable: nothing is looked
-        up, because an answer that changes later must not have opened a port."""
+        """Whether the address is reachable only from the local host.
+
+        Any name other than `localhost` counts as publicly reachable. Names are not resolved, because a DNS record that
+        changes later must not expose a port.
+        """
         return is_loopback(self.host)
 
     def __str__(self) -> str:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
-@lru_cache(maxsize=1024)  # servers ask it of every request
+@lru_cache(maxsize=1024)  # servers call this for every request
 def is_loopback(host: str) -> bool:
-    """Whether only this host can be reached so, or call from there: `localhost`, or an IP address of that kind."""
+    """Return whether `host` is `localhost` or a loopback IP address."""
     if host.lower().rstrip(".") == "localhost":
         return True
     try:
         address = ipaddress.ip_address(host)
     except ValueError:
         return False
-    mapped = getattr(address, "ipv4_mapped", None)  # how a socket for both sorts sees a caller by IPv4
+    mapped = getattr(address, "ipv4_mapped", None)  # how a dual-stack socket reports an IPv4 peer
     return (mapped or address).is_loopback

@@ -1,8 +1,8 @@
-"""Records that are quick to define, and that the functions of `dataclasses` take.
+"""A msgspec Struct that the functions of `dataclasses` also accept.
 
-Python writes and compiles up to eight methods for each dataclass, whenever a program starts. msgspec makes a Struct in
-a twentieth of that time. What programs are given to keep and to send on stays a dataclass: some web frameworks make it
-again from a dict, without its constructor, which no Struct lets them.
+Python generates and compiles up to eight methods per dataclass at every program start. msgspec defines a Struct in a
+twentieth of that time. Results that applications store or pass on remain real dataclasses, because some web frameworks
+rebuild them from a dict without calling the constructor, which a Struct does not allow.
 """
 
 from collections.abc import Mapping
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class _Fields:
-    """The attribute that makes a dataclass of a record. It is made when it is asked for."""
+    """A descriptor that builds `__dataclass_fields__` on first access, so that a Struct passes as a dataclass."""
 
     def __get__(self, record: object, kind: type[Struct]) -> Mapping[str, Any]:
         return _fields_of(kind)
@@ -24,7 +24,7 @@ class _Fields:
 
 @cache
 def _fields_of(kind: type[Struct]) -> Mapping[str, Any]:
-    import dataclasses  # here, because few programs ask
+    import dataclasses  # imported lazily, because few programs need it
 
     from msgspec.structs import fields
 
@@ -38,7 +38,7 @@ def _fields_of(kind: type[Struct]) -> Mapping[str, Any]:
 
 
 class DataStruct(Struct, frozen=True):
-    """A Struct that is a dataclass, too."""
+    """A frozen Struct that the functions of `dataclasses` also accept."""
 
     if TYPE_CHECKING:
         __dataclass_fields__: ClassVar[dict[str, Field[Any]]]

@@ -1,8 +1,8 @@
-"""Builds an object whose modules are not loaded yet, without blocking the running event loop.
+"""Builds an object whose modules are not imported yet, without blocking the running event loop.
 
-`copycat.open()` is a plain function, so it cannot wait for a thread. If it would have to import modules on the event
-loop of the program, it returns a `DeferredObject`. Opening that object imports the modules on a thread. The object
-then becomes the real one, so later calls pay nothing for it.
+`copycat.open()` is a plain function, so it cannot await a thread. If it would have to import modules on the
+application's event loop, it returns a `DeferredObject` instead. Opening that object imports the modules in a thread.
+The object then turns into the real object, so later calls have no overhead.
 """
 
 import asyncio
@@ -19,20 +19,19 @@ from copycat.util.loop_thread import is_loop_thread, on_own_thread
 T = TypeVar("T")
 
 USED_BY_SERVERS: Final = ("uvloop", "ctypes")
-"""Optional modules that are imported on the caller's thread when a server starts and locks its directory."""
+"""Optional modules that a server imports in the caller's thread when it starts and locks its directory."""
 
 
 def build_or_defer(
     build: Callable[[], T], *, modules: Sequence[str], optional: Sequence[str] = (), classes: Sequence[str]
 ) -> T:
-    """Call `build` now, unless that would import modules on the event loop of the program.
-
-    Args: build: Makes an asynchronous context manager that is awaitable and has the coroutines `open` and `close`.
+    """Call `build` now, or return a `DeferredObject` if that would import modules on the application's event loop.
 
     Args:
+        build: Creates an awaitable asynchronous context manager that has the coroutine methods `open` and `close`.
         modules: The modules that `build` imports.
         optional: Modules that the object imports when it is opened, if they are installed.
-        classes: The full names of the object's class and of its bases, for `isinstance`.
+        classes: The qualified names of the object's class and its bases, for `isinstance`.
     """
     if asyncio._get_running_loop() is None or is_loop_thread() or all(map(_is_loaded, modules)):
         return build()
@@ -40,7 +39,7 @@ def build_or_defer(
 
 
 def import_all(modules: Sequence[str], optional: Sequence[str] = ()) -> None:
-    """Import `modules`, and those of `optional` that are installed."""
+    """Import all of `modules`, and each `optional` module that is installed."""
     for name in modules:
         import_module(name)
     for name in optional:
@@ -54,7 +53,10 @@ def _is_loaded(name: str) -> bool:
 
 
 class DeferredObject:
-    """Stands for an object until it is opened. Any other use builds the object at once, on the calling thread."""
+    """A proxy for an object that is built when it is opened.
+
+    Any other use builds the object immediately, in the calling thread.
+    """
 
     _build: Callable[[], Any]
     _load: Callable[[], None]
@@ -63,9 +65,12 @@ class DeferredObject:
     def __init__(self, build: Callable[[], Any], load: Callable[[], None], classes: Sequence[str]) -> None:
         vars(self).update(_build=build, _load=load, _classes=classes)
 
-    @property  # type: ignore[misc]  # only `_built` assigns it
+    @property  # type: ignore[misc]  # only `_materialize` assigns it
     def __class__(self) -> type:
-        """The most specific class that is loaded. `asyncio.wait_for` asks for it, so it must not import anything."""
+        """The most specific of the real object's classes whose module is already imported.
+
+        `asyncio.wait_for` reads this attribute, so it must not import anything.
+        """
         for full_name in self._classes:
             module, _, name = full_name.rpartition(".")
             if _is_loaded(module):
@@ -83,7 +88,7 @@ class DeferredObject:
         try:
             built = _built(self)
         except (CopycatError, TypeError):
-            return  # the arguments are wrong, so it can never be opened, and `open` says why
+            return  # the arguments are invalid, so the object can never be opened; `open` reports the error
         await built.close()
 
     async def __aenter__(self) -> Any:
@@ -127,11 +132,11 @@ async def _load(deferred: DeferredObject) -> None:
 
 
 def _built(deferred: DeferredObject) -> Any:
-    """Turn `deferred` into the real object, if that has not happened yet, and return it."""
+    """Turn `deferred` into the real object in place, unless that has already happened, and return it."""
     if type(deferred) is DeferredObject:
         real = deferred._build()
-        # The two share their attributes, because the constructor has handed out bound methods of `real`.
-        # It is a new dict: Python 3.13.0 corrupts memory if two objects share one whose values are stored in an object.
+        # The two objects share their attributes, because the constructor has handed out bound methods of `real`. The
+        # dict must be new: Python 3.13.0 corrupts memory if two objects share a dict with inline values.
         shared = {name: value for name, value in vars(real).items()}  # noqa: C416
         object.__setattr__(real, "__dict__", shared)
         object.__setattr__(deferred, "__dict__", shared)

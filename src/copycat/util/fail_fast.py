@@ -1,17 +1,16 @@
-"""The timeout of a call that serves a web request."""
+"""A timeout that fails early during a cluster outage, for calls that serve web requests."""
 
 from typing import Self
 
 
 class FailFast(float):
-    """A timeout that lets a call wait for a busy cluster, but not for one that has an outage.
+    """A timeout that lets a call wait for a busy cluster, but fails it early during an outage.
 
-    A client applies the rule of `copycat.raft.client.outage` to a command or query that has this timeout. For all other
-    code it is a number: the part of `patience` that was left when the call began.
-
-    Attributes: patience: The seconds after the start of an outage at which the call fails.
+    A client applies the rule in `copycat.raft.client.outage` to a command or query that has this timeout. To all other
+    code it is a plain number: the part of `outage_timeout` that remained when the call started.
 
     Attributes:
+        outage_timeout: The seconds after the start of an outage at which the call fails.
         limit: The seconds after which the call fails in any case. It may be infinite.
     """
 
@@ -22,12 +21,12 @@ class FailFast(float):
 
     @classmethod
     def of(cls, patience: float, limit: float, *, left: float | None = None) -> Self:
-        """Make a timeout of which `left` seconds remain; by default, the whole patience."""
+        """Create a timeout with `left` seconds remaining, which defaults to the whole `outage_timeout`."""
         timeout = cls(patience if left is None else left)
         timeout.patience = patience
         timeout.limit = limit
         return timeout
 
     def with_left(self, seconds: float) -> Self:
-        """Return this timeout for a call that has already waited, and has `seconds` of its patience left."""
+        """Return a copy of this timeout with only `seconds` remaining, for a call that has already waited."""
         return self.of(self.patience, self.limit, left=seconds)

@@ -1,9 +1,11 @@
-"""Names that an object answers to, although `dir`, `help`, editors and type checkers do not know them.
+"""Helpful errors for calls that users guess from other libraries, and aliases for renamed attributes.
 
-First guesses of people who know other libraries, such as `counter.incr()`, do not work: the error names the call that
-there is. Former names, which were public by accident and have an underscore now, keep working.
+A guess such as `counter.incr()` fails with an error that names the correct call. Former names, which were public by
+accident and now have an underscore, keep working. Neither kind of name is visible to `dir`, `help`, editors or type
+checkers.
 
-A documented name that has a better twin stays in sight, and is `deprecated`: editors strike it through.
+A documented name that has a better replacement stays visible, and is marked `deprecated` so that editors strike it
+through.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -15,7 +17,7 @@ if TYPE_CHECKING:
 else:
 
     def deprecated(instead):
-        """Programs print nothing, and need no other library."""
+        """A no-op at run time, so that programs print no warning and do not need `typing_extensions`."""
         return lambda old: old
 
 
@@ -35,20 +37,23 @@ SIGNS: Final = {
     "with": ("__enter__", "__exit__"),
     "async with": ("__aenter__", "__aexit__"),
 }
-"""What stands in a program for a special method."""
+"""The special methods behind each piece of Python syntax for which a usage hint can be given."""
 
 
 def explain(kind: type[Any], instead: Mapping[str, str]) -> None:
-    """Have the objects of a class explain what does not work with them.
+    """Make instances of `cls` respond to unsupported usage with an error that names the correct call.
+
+    Hints that base classes have registered still apply.
 
     Args:
-        instead: what to write, by name, by one of the SIGNS, or by a method and an argument that it does not take, as
-            "get(block=)" or "delete(key)". That costs each call 0.15 µs, or 2 % of a put among many: after "blocking "
-            it is left to the class whose calls wait. Those of the classes above it stay.
+        instead: The code to suggest for each mistake. A key is an attribute name, a key of SPECIAL_METHODS_BY_SYNTAX,
+            or a method with an argument that it does not take, such as "get(block=)" or "delete(key)". An argument hint
+            wraps the method, which costs 0.15 µs per call, or 2 % of a pipelined put. With the prefix "blocking ", it
+            therefore applies only to the blocking version of the class.
     """
     known: dict[str, str] = {**getattr(kind, "_instead", {}), **instead}
     kind._instead = known
-    if known.keys() - SIGNS.keys():  # it slows down each attribute
+    if known.keys() - SIGNS.keys():  # `__getattr__` slows down every attribute access
         kind.__getattr__ = _explain_name
     if "()" in instead:
         kind.__init__ = _explain_making(kind.__init__, instead["()"])
@@ -64,8 +69,10 @@ def explain(kind: type[Any], instead: Mapping[str, str]) -> None:
 
 
 def explained(function: F, instead: Mapping[str, str] | None = None) -> F:
-    """Have a plain function answer an argument that it does not take with what to write: as `instead` says, or with the
-    parameters that it has."""
+    """Wrap a synchronous function so that an unsupported argument raises a TypeError with a usage hint.
+
+    The hint comes from `instead`, or otherwise from the function's actual parameters.
+    """
 
     @wraps(function)
     def call(*given: Any, **named: Any) -> Any:
@@ -80,11 +87,13 @@ def explained(function: F, instead: Mapping[str, str] | None = None) -> F:
 
 
 def formerly(*names: str, **renamed: str) -> Callable[[C], C]:
-    """Have the objects of a class answer to what earlier releases called their members: `@formerly("end")`.
+    """Return a class decorator that keeps the attribute names of earlier releases working: `@formerly("end")`.
+
+    Aliases that base classes have declared still apply.
 
     Args:
-        names: each is `_name` now.
-        renamed: by its former name, what a member is called now. Those of the classes above it stay.
+        names: Former names whose current name is the same with a leading underscore.
+        renamed: The current name of each other attribute, keyed by its former name.
     """
 
     def keep(kind: Any) -> Any:
@@ -96,7 +105,7 @@ def formerly(*names: str, **renamed: str) -> Callable[[C], C]:
 
 
 def without_await(instead: Mapping[str, str]) -> dict[str, str]:
-    """The same for a class whose calls wait."""
+    """Convert the usage hints of an asynchronous class into hints for its blocking version."""
     return {
         guess.removeprefix("async ").removeprefix("blocking "): call.replace("await ", "").replace("async ", "")
         for guess, call in instead.items()
@@ -104,7 +113,7 @@ def without_await(instead: Mapping[str, str]) -> dict[str, str]:
 
 
 def _explain_name(self: object, name: str) -> Any:
-    """Called for what an object does not have."""
+    """Implement `__getattr__` by resolving a former name, or by raising AttributeError with a usage hint if any."""
     if now := getattr(type(self), "_former", {}).get(name):
         return getattr(self, now)
     kind = type(self).__name__
@@ -117,7 +126,11 @@ def _explain_name(self: object, name: str) -> Any:
 def _explain_arguments(
     function: Callable[..., Any], count: int, named: Iterable[str], instead: Mapping[str, str]
 ) -> str | None:
-    """count: of those without a keyword. None: there is nothing to add to what Python says."""
+    """Return a usage hint for a call with unsupported arguments, or None if Python's own error is sufficient.
+
+    Args:
+        count: The number of positional arguments in the call.
+    """
     from difflib import get_close_matches
     from inspect import signature
 
@@ -137,7 +150,11 @@ def _explain_arguments(
 
 
 def _explain_making(make: Callable[..., None], call: str) -> Callable[..., None]:
-    """A handle is made of what Copycat has, which is no text and creates nothing itself."""
+    """Wrap a handle's `__init__` so that calling the class directly raises a TypeError that suggests `call`.
+
+    A direct call is recognized by having no arguments, a string argument, or a first argument with a `create` method.
+    Copycat itself never passes those.
+    """
 
     @wraps(make)
     def init(self: object, *given: Any, **named: Any) -> None:
@@ -157,5 +174,5 @@ def _refusal(sign: str, call: str) -> Callable[..., Any]:
 
 
 def _is_there(_: object) -> bool:
-    """An object with a length would be asked for that."""
+    """Implement `__bool__` as True, so that truth tests do not fall back to a `__len__` that raises."""
     return True

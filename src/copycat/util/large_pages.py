@@ -1,8 +1,8 @@
-"""Large pages for a process that keeps a large state, on Linux.
+"""Requests transparent huge pages on Linux for a process with a large state.
 
-Each command touches objects that lie anywhere in memory, and the processor has to find the pages that they are on. That
-was a sixth of a server's time with a million keys and pages of 4 KiB. Most systems make pages of 2 MiB only for
-programs that ask for them.
+Each command touches objects that are scattered across memory, and the processor must translate their addresses. With a
+million keys and 4 KiB pages, that took a sixth of a server's time. Most systems use 2 MiB pages only for programs that
+request them.
 """
 
 import os
@@ -15,42 +15,42 @@ from typing import Final
 from copycat.util.loop_thread import OwnThread
 
 PAGE_BYTES: Final = 2 << 20
-REST_SECONDS: Final = 10.0  # between two looks
+REST_SECONDS: Final = 10.0
 LARGE_BYTES: Final = 64 << 20
-"""A process that takes less gains nothing."""
+"""The resident size below which a process gains nothing from huge pages."""
 
-GROWTH: Final = 1.25  # so many times more than at the last request, and there is another
+GROWTH: Final = 1.25  # request again once the process has grown by this factor
 FULL: Final = 0.95
-"""The part of a region that must be in use: the rest of each large page takes memory, too."""
+"""The fraction of a memory region that must be resident, because the unused part of a huge page also takes memory."""
 
 PIECE_BYTES: Final = 32 << 20
-"""So much is asked for at a time, which takes some 50 ms: the thread can soon end."""
+"""The size of one `madvise` request. It takes about 50 ms, so the thread can exit promptly."""
 
 SETTING = Path("/sys/kernel/mm/transparent_hugepage/enabled")
 USED = Path("/proc/self/statm")
 REGIONS = Path("/proc/self/smaps")
 
-COLLAPSE: Final = 25  # MADV_COLLAPSE of Linux 6.1: makes large pages at once
+COLLAPSE: Final = 25  # since Linux 6.1; creates huge pages synchronously
 
 
 def use_large_pages() -> None:
-    """Have a thread look now and then whether this process has grown, and ask for large pages.
+    """Start a thread that periodically requests huge pages if this process has grown.
 
-    For servers only, because that changes the memory of the whole process.
+    Only servers call this, because it affects the memory of the whole process.
     """
     try:
         if "[never]" in SETTING.read_text():
             return
-    except OSError:  # no Linux, or one without
+    except OSError:  # not Linux, or a kernel without transparent huge pages
         return
     ended = threading.Event()
     OwnThread(lambda: look(ended), "copycat-pages", ended.set).start()
 
 
 def look(ended: threading.Event) -> None:
-    """Ask whenever this process has grown, until `ended`, or until it turns out that this host does not allow it."""
+    """Request huge pages whenever this process has grown, until `ended` is set or the kernel proves unsupported."""
     asked_at = LARGE_BYTES / GROWTH
-    with suppress(OSError, ImportError):  # no such files, or no ctypes: it works without large pages, too
+    with suppress(OSError, ImportError):  # /proc or ctypes is missing; huge pages are optional
         while not ended.wait(REST_SECONDS):
             used = int(USED.read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
             if used >= asked_at * GROWTH:
@@ -62,11 +62,11 @@ def look(ended: threading.Event) -> None:
 
 
 def full_pieces(lines: Iterable[str]) -> Iterator[tuple[int, int]]:
-    """Yield start and size of what can be on large pages, by the lines of /proc/self/smaps."""
+    """Yield the start and size of each memory range that suits huge pages, given the lines of /proc/self/smaps."""
     start = end = 0
     for line in lines:
         name, *rest = line.split()
-        if not name.endswith(":"):  # "7f00-7f10 rw-p offset device inode [path]": a region, whose facts follow
+        if not name.endswith(":"):  # a region's header: "7f00-7f10 rw-p offset device inode [path]"
             start, end = (int(address, 16) for address in name.split("-"))
             if rest[0] != "rw-p" or rest[4:] not in ([], ["[heap]"]):
                 end = start
@@ -77,8 +77,11 @@ def full_pieces(lines: Iterable[str]) -> Iterator[tuple[int, int]]:
 
 
 def ask(start: int, size: int) -> bool:
-    """Ask for large pages there; False if this system cannot be asked. It may refuse some, and that is all right."""
-    import ctypes  # only here: most processes never need it
+    """Request huge pages for a memory range, and return False if the kernel does not support the request.
+
+    The kernel may decline individual ranges, which is not an error.
+    """
+    import ctypes  # imported lazily, because most processes never need it
     import errno
 
     done = ctypes.CDLL(None, use_errno=True).madvise(ctypes.c_void_p(start), ctypes.c_size_t(size), COLLAPSE)

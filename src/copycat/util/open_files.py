@@ -1,26 +1,27 @@
-"""Open files: that no child process keeps them, whose they are, and how many there may be.
+"""File descriptor hygiene: fork safety, file ownership, and the limit on open files.
 
-A child made by fork inherits every open descriptor, and with it what the operating system ties to the open file: the
-lock of a directory, a port, a connection. These would stay taken while the child lives, even if its parent has closed
-them. Close-on-exec protects programs that are executed. In a child that continues as it is, the descriptors registered
-here are disconnected at its first moment. Forks wait while one of them is opened. There is one set of them for the
-process, because a fork copies all of it.
+A forked child inherits every open descriptor, and with it any directory lock, port or connection that is tied to the
+open file. These would stay in use for the child's lifetime, even after the parent has closed them. Close-on-exec covers
+children that call `exec`. In any other child, a fork hook immediately redirects the descriptors registered here to
+/dev/null. Forks wait while such a descriptor is being opened. The registry is global, because a fork copies the whole
+process.
 
-A module that another thread is importing would stay half loaded in the child, and locked forever. So forks also wait
-for Copycat's own imports. None of this happens before `install_fork_hooks` is called.
+A module that another thread is importing would stay half-loaded and locked forever in the child, so forks also wait for
+Copycat's own imports. None of this happens until `install_fork_hooks` is called.
 
-Only forks made by Python are seen. `HiddenFile` keeps locks from the children of others, and where it cannot, `heirs`
-finds them.
+The hooks see only forks made through Python. `ThreadPrivateFile` hides locks from children that C code forks. Where
+that is not possible, `find_inheriting_processes` identifies such children.
 
-What root makes in a user's directory is to be that user's, or the user's own programs could not open it again. What a
-user makes in the directory of a group is to be that group's. The others may put links into it at any moment, and this
-process would write, or give away, what they lead to. So nothing is given by its name, but by a descriptor.
+A file that root creates in a user's directory must belong to that user, or the user's own programs could not open it.
+Likewise, a file created in a group's directory must belong to that group. Other users can put links into such a
+directory at any time, which could trick this process into overwriting or giving away another file. Ownership is
+therefore changed through descriptors, never through names.
 
 Source: fork(2), openat(2), fchown(2), proc(5).
 """
 
 import contextlib
-import logging  # noqa: F401  # its fork hook takes a lock, and must be older than ours to run after it
+import logging  # noqa: F401  # its fork hook takes a lock, and must be registered first to run after ours
 import os
 import pwd
 import resource
@@ -51,45 +52,54 @@ with suppress(RuntimeError):
     import concurrent.futures.thread  # noqa: F401  # only for its hook
 
 CLOSE_RANGE: Final = 436
-"""The number of this call on every kind of processor that Python runs on, but for Alpha."""
+"""The Linux system call number of close_range(2) on every architecture that Python supports, except Alpha."""
 UNSHARED: Final = 2
 LAST: Final = (1 << 32) - 1
 
 PATIENCE_SECONDS: Final = 5.0
-"""Some programs let no threads run."""
+"""How long to wait for the helper thread of a `ThreadPrivateFile`. Some host programs do not let threads run."""
 
 STANDARD_STREAMS: Final = (0, 1, 2)
 
 GROUP_FILE: Final = "group-{}"
-"""Says that a directory is for all users of the group with this number. Its mode alone would not: volumes of containers
-may be written by a group that no one has asked for."""
+"""The name pattern of the marker file that declares a directory shared by all users of a group, given its id.
+
+The directory's mode is not sufficient, because container volumes may be group-writable without anyone intending it.
+"""
 
 UNCHANGED: Final = -1
 
 OPEN_MAX = 10_240
-"""How many files macOS lets a process open at most whose hard limit is none, as usual. Source: its setrlimit(2)."""
+"""The maximum number of open files on macOS when the hard limit is unlimited, as it usually is.
+
+Source: setrlimit(2) of macOS.
+"""
 
 DESCRIPTORS_KEPT: Final = 256
-"""What connections leave to files and to what is dialled: a caller is accepted before it is refused, and a member
-that cannot open a file has to end itself."""
+"""The number of descriptors reserved for files and outgoing connections, which incoming connections may not use.
+
+A connection must be accepted before it can be refused, and a member that cannot open a file has to halt.
+"""
 
 IMPORT_WAIT_SECONDS: Final = 10.0
 """The longest time that a fork waits for imports."""
 
 ON_DEMAND: Final = ("copycat", "ctypes", "grp", "hashlib", "tempfile", "uvloop")
-"""The packages that Copycat imports when it first needs them, which may be on a thread of the program."""
+"""The packages that Copycat imports on first use, possibly in an application thread."""
 
 PROGRAM_THREADS: Final = ("copycat-listeners", "copycat-function")
-"""Threads that Copycat starts, but that run the program's code, which may import anything for any time."""
+"""The name prefixes of Copycat's threads that run application code, whose imports may take arbitrarily long."""
 
-_endless_imports: set[str] = set()  # a fork has given up on these modules, and no other fork waits for them
+_endless_imports: set[str] = set()  # imports that timed out during a fork; later forks do not wait for them
 _own: set[int] = set()
 _no_fork = threading.RLock()
 
 
 def kept_from_children(opening: Callable[[], int]) -> int:
-    """Call what opens a descriptor, and return it. No child gets anything by it, not even one that another thread makes
-    meanwhile."""
+    """Call `opening` to open a descriptor, protect the descriptor from forked children, and return it.
+
+    Forks in other threads wait until the descriptor is registered, so no child can inherit a usable copy.
+    """
     install_fork_hooks()
     with _no_fork:
         descriptor = opening()
@@ -98,19 +108,25 @@ def kept_from_children(opening: Callable[[], int]) -> int:
 
 
 def keep_from_children(descriptor: int) -> None:
-    """Children made from now on get nothing by this descriptor, until `forget`."""
+    """Register `descriptor` to be redirected to /dev/null in forked children, until it is unregistered."""
     install_fork_hooks()
     _own.add(descriptor)
 
 
 def forget(descriptor: int) -> None:
-    """The descriptor is about to be closed: its number may soon be another's. Harmless when repeated."""
+    """Stop protecting `descriptor` from forked children. It is safe to call this twice.
+
+    Call it before closing the descriptor, because its number may be reused.
+    """
     _own.discard(descriptor)
 
 
 def stop_listening(descriptor: int) -> None:
-    """Give up the port also for a child that was made just before `keep_from_children`. To be called before closing."""
-    with suppress(OSError):  # in a child it is no socket any more; and some systems know no such end of a listener
+    """Shut down a listening socket, so that its port is released even if a forked child has inherited the socket.
+
+    That can happen if the fork came just before `protect_from_forks`. Call this before closing the socket.
+    """
+    with suppress(OSError):  # in a child it is no longer a socket, and some systems cannot shut down a listener
         listener = socket.socket(fileno=descriptor)
         try:
             listener.shutdown(socket.SHUT_RDWR)
@@ -119,8 +135,10 @@ def stop_listening(descriptor: int) -> None:
 
 
 def heirs(path: str, owner: int) -> list[int]:
-    """The processes that have this file open since its owner, a process, has ended. None while that lives, of other
-    users, and where the system does not tell. For messages: it looks through all processes.
+    """Return the ids of the processes that still have `path` open although the process `owner` has exited.
+
+    The list is empty while `owner` is alive, or if the system has no /proc. It omits other users' processes. This scans
+    all processes, so use it only for error messages.
     """
     found = list[int]()
     if os.path.exists(f"/proc/{owner}"):
@@ -134,7 +152,7 @@ def heirs(path: str, owner: int) -> list[int]:
 
 
 def _has_open(process: str, file: os.stat_result) -> bool:
-    with suppress(OSError):  # it has ended, or is another user's
+    with suppress(OSError):  # the process has exited, or belongs to another user
         for descriptor in os.listdir(f"/proc/{process}/fd"):
             with suppress(OSError):  # it was closed just now
                 if os.path.samestat(os.stat(f"/proc/{process}/fd/{descriptor}"), file):
@@ -143,11 +161,14 @@ def _has_open(process: str, file: os.stat_result) -> bool:
 
 
 def _lead_nowhere() -> None:
-    """In the child. The numbers stay taken, because objects that it inherited close them some day."""
+    """In a forked child, redirect all protected descriptors to /dev/null.
+
+    They are not closed, because inherited objects will eventually close these descriptor numbers themselves.
+    """
     if not _own:
         return
     nowhere = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)
-    for descriptor in _own - {nowhere}:  # uvloop closes a broken connection a turn before it says so
+    for descriptor in _own - {nowhere}:  # uvloop closes a broken connection one iteration before reporting it
         os.dup2(nowhere, descriptor, inheritable=False)
     os.close(nowhere)
     _own.clear()
@@ -160,7 +181,7 @@ def _allow_forks() -> None:
 
 @cache
 def install_fork_hooks() -> None:
-    """Protect the children of this process from now on. Python has no way to remove the hooks again."""
+    """Install the fork hooks that protect descriptors and imports. Python offers no way to remove them."""
     # The hook that is registered last runs first. An importing thread may need the locks that the other hooks take, so
     # the fork waits before it takes them. It waits again afterwards, for imports that have begun in the meantime.
     os.register_at_fork(before=_wait_for_own_imports, after_in_child=_lead_nowhere)
@@ -178,7 +199,7 @@ def _wait_for_own_imports() -> None:
 
 
 def _own_imports() -> set[str]:
-    """Return the modules that other threads are importing for Copycat: on its own threads, or on demand."""
+    """Return the modules that other threads are importing for Copycat, either in its own threads or on demand."""
     # Only the locks of the import system tell which thread imports a module.
     locks: dict[str, Callable[[], Any]] = getattr(_bootstrap, "_module_locks", {})
     owners = {name: getattr(lock(), "owner", None) for name, lock in locks.copy().items()}
@@ -194,23 +215,27 @@ def _own_imports() -> set[str]:
 
 
 class HiddenFile:
-    """An open file that only a thread of this process has. Raises: OSError where that cannot be.
+    """Holds a file open in one thread's private descriptor table, so that no forked child can inherit it.
 
-    It keeps a promise of "Share a directory": when the holder ends, another process takes over, even if a child lives
-    on that uWSGI or a library in C has forked. Such a child gets every open file, and with it the lock.
+    This upholds a guarantee of "Share a directory": when the serving process exits, another process takes over, even if
+    a child forked by uWSGI or a C library lives on. Such a child would otherwise inherit every open file, and with it
+    the lock.
 
-    So a thread gets a table of open files of its own, with this one file in it. A fork copies the table of the thread
-    that calls it, and this thread never does. When the process ends, the thread ends, and its table with it.
+    A helper thread gets its own descriptor table, which contains only this file. A fork copies the table of the calling
+    thread, and the helper thread never forks. When the process exits, the thread and its table disappear with it.
 
-    The thread must not run any Python there: it might collect garbage, and close what has the same number in the other
-    table. So it is a loop in C over calls that were prepared for it, the collector pauses until it waits, and each call
-    that closes files demands a table of its own first: where the system refuses that, it changes nothing. Nor may it
-    take a signal, of which it could not tell the event loop: the file for that is in the other table.
+    The helper thread must not run Python code, because a garbage collection there could close a descriptor number that
+    belongs to the other table. It therefore runs a C-level loop over prepared calls, and the collector is paused until
+    the thread blocks. Each call that closes files first requests a private table, and does nothing if the system
+    refuses. The thread also blocks all signals, because the event loop's wakeup descriptor is in the other table.
 
     Source: close_range(2), unshare(2), fork(2).
 
     Args:
-        descriptor: of the file; stays open here, for the caller to close.
+        descriptor: The open file. It also stays open in the caller's table, and the caller must close it.
+
+    Raises:
+        OSError: If the system cannot give a thread its own descriptor table.
     """
 
     def __init__(self, descriptor: int) -> None:
@@ -226,15 +251,15 @@ class HiddenFile:
             partial(close, descriptor + 1, LAST, UNSHARED),
             *([partial(close, 0, descriptor - 1, UNSHARED)] if descriptor else []),
             ready.release,
-            self._end.acquire,  # for as long as the file is to be open
+            self._end.acquire,  # blocks until `close` is called
             partial(close, 0, LAST, UNSHARED),
             self._ended.release,
         ]
         with paused_collector():
-            unblocked = pthread_sigmask(SIG_BLOCK, valid_signals())  # as the new thread will have it
+            unblocked = pthread_sigmask(SIG_BLOCK, valid_signals())  # the new thread inherits this mask
             try:
                 start_new_thread(outcomes.extend, (map(call, steps),))
-            except RuntimeError as error:  # there may be no more threads
+            except RuntimeError as error:  # no more threads can be started
                 raise OSError(str(error)) from error
             finally:
                 pthread_sigmask(SIG_SETMASK, unblocked)
@@ -244,7 +269,7 @@ class HiddenFile:
             raise OSError("the system gives no thread a table of open files of its own")
 
     def close(self) -> None:
-        """Close it; what it had locked is free when this returns. Harmless when repeated, and in a child."""
+        """Close the file, and wait until its lock is released. This does nothing if repeated or called in a child."""
         if os.getpid() != self._process:
             return
         self._process = 0
@@ -254,11 +279,15 @@ class HiddenFile:
 
 
 def _close_range() -> Callable[[int, int, int], int]:
-    """Return close_range(2), called without letting other threads run. Raises: OSError."""
+    """Return a function that calls close_range(2) without releasing the GIL.
+
+    Raises:
+        OSError: If the system is not Linux, threads are patched to be greenlets, or `ctypes` is missing.
+    """
     if sys.platform != "linux" or not isinstance(start_new_thread, BuiltinFunctionType):
         raise OSError("only threads of Linux have tables of open files, and no greenlet in their place has")
     try:
-        import ctypes  # only here: it takes time to load
+        import ctypes  # imported lazily, because it is slow to load
     except ImportError as error:
         raise OSError(str(error)) from error
     system = ctypes.PyDLL(None).syscall
@@ -268,10 +297,10 @@ def _close_range() -> Callable[[int, int, int], int]:
 
 
 class Owner(NamedTuple):
-    """To whom a file is to belong, by numbers or UNCHANGED.
+    """The user id and group id that a file should have. Either may be UNCHANGED.
 
     Attributes:
-        is_group: all users of the group may use it.
+        is_group: Whether all users of the group get read and write access.
     """
 
     user: int
@@ -279,7 +308,11 @@ class Owner(NamedTuple):
     is_group: bool = False
 
     def give(self, file: int) -> None:
-        """Give away an open file or directory. Raises: OSError."""
+        """Change the ownership of an open file or directory, and grant the group access if `is_group` is true.
+
+        Raises:
+            OSError: If the ownership or mode cannot be changed.
+        """
         os.fchown(file, self.user, self.group)
         if self.is_group:
             mode = os.fstat(file).st_mode
@@ -287,8 +320,11 @@ class Owner(NamedTuple):
 
 
 def owner_in(directory: int) -> Owner | None:
-    """Return to whom the files belong that this process makes in this open directory; None: to itself alone, as
-    everywhere. Raises: OSError."""
+    """Return the owner for files that this process creates in the open `directory`, or None for default ownership.
+
+    Raises:
+        OSError: If the directory cannot be inspected.
+    """
     there = os.fstat(directory)
     user = there.st_uid if there.st_uid and os.geteuid() == 0 else UNCHANGED
     if there.st_mode & stat.S_IWGRP:
@@ -299,11 +335,13 @@ def owner_in(directory: int) -> Owner | None:
 
 
 def group_number(group: object) -> int:
-    """Find a group of this host by its name or number.
+    """Return the id of a local group, given its name or id.
 
-    Raises TypeError; ConfigurationError if there is none, or this process is neither one of it nor root's.
+    Raises:
+        TypeError: If `group` is neither a str nor an int.
+        ConfigurationError: If the group does not exist, or this process is not in it and does not run as root.
     """
-    import grp  # only here: most programs have none
+    import grp  # imported lazily, because most programs use no group
 
     if isinstance(group, str):
         try:
@@ -326,8 +364,12 @@ def group_number(group: object) -> int:
 
 
 def become_owner(directory: str, needed: Iterable[str]) -> None:
-    """If this process is root's, let it be that of the directory's owner from now on, unless that user may not read the
-    files that are `needed`. Raises: OSError.
+    """If running as root, permanently switch to the user and group that own `directory`.
+
+    The process stays root if that user cannot read all the files in `needed`.
+
+    Raises:
+        OSError: If the directory cannot be inspected, or the ids cannot be changed.
     """
     there = os.stat(directory)
     if os.geteuid() != 0 or not there.st_uid:
@@ -350,7 +392,11 @@ def become_owner(directory: str, needed: Iterable[str]) -> None:
 
 
 def give_socket(path: str) -> None:
-    """Let those use the socket at `path`, which was made just now, whose directory it is in. Raises: OSError."""
+    """Make the newly created socket at `path` accessible only to the user or group that owns its directory.
+
+    Raises:
+        OSError: If the ownership or mode cannot be changed.
+    """
     directory = os.open(os.path.dirname(path) or ".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         if (owner := owner_in(directory)) is None:
@@ -362,7 +408,13 @@ def give_socket(path: str) -> None:
 
 
 def give_by_name(name: str, directory: int, owner: Owner) -> None:
-    """Give away a file or socket in an open directory, if it has no other name, and is no link. Raises: OSError."""
+    """Change the owner and mode of the file or socket `name` in an open directory, without following links.
+
+    Symbolic links and files with several hard links are left unchanged.
+
+    Raises:
+        OSError: If the ownership or mode cannot be changed.
+    """
     mode = 0o660 if owner.is_group else 0o600
     if not hasattr(os, "O_PATH"):  # as on macOS, where a socket cannot be opened
         os.chown(name, owner.user, owner.group, dir_fd=directory, follow_symlinks=False)
@@ -383,7 +435,7 @@ def give_by_name(name: str, directory: int, owner: Owner) -> None:
 
 
 def _give_without_proc(name: str, directory: int, there: os.stat_result, owner: Owner, mode: int) -> None:
-    """Change the file through a second name in a private directory, where no other user can replace it by a link."""
+    """Change a file's owner through a hard link in a private directory, where no other user can replace it."""
     private = f"copycat-new-{os.urandom(8).hex()}"
     with contextlib.ExitStack() as undo:
         os.mkdir(private, 0o700, dir_fd=directory)
@@ -401,18 +453,22 @@ def _give_without_proc(name: str, directory: int, there: os.stat_result, owner: 
 
 
 def make_room(count: int) -> None:
-    """Make sure that this process can open so many files, and that none of them becomes a standard stream.
+    """Check that this process can open `count` more files, and that none of them would become a standard stream.
 
-    A program may be started without stdin, stdout or stderr. The next file that it opens has that number, and gets what
-    a library in C prints; and libuv ends the process when it is to close it. So /dev/null takes the place, for this
-    process and not for programs that it starts. Raises: OSError.
+    A program may be started without stdin, stdout or stderr. The next file that it opens then gets that descriptor
+    number, and receives the output of C libraries. libuv also aborts the process when asked to close such a descriptor.
+    Missing standard streams are therefore filled with /dev/null, which programs that this process starts do not
+    inherit.
+
+    Raises:
+        OSError: If the process cannot open that many files.
     """
     opened = list[int]()
     try:
         while sum(each > STANDARD_STREAMS[-1] for each in opened) < count:
             opened.append(os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC))
     except OSError as error:
-        raise OSError(error.errno, error.strerror) from None  # no other file could be opened either
+        raise OSError(error.errno, error.strerror) from None  # omit the file name, because any file would fail
     finally:
         for descriptor in opened:
             if descriptor not in STANDARD_STREAMS:
@@ -428,15 +484,14 @@ def descriptors_for_connections() -> float:
 
 
 def is_short_of_descriptors(descriptor: int, connections: int) -> bool:
-    """Return whether a new connection would take a descriptor that is kept for files, whichever port it came to.
+    """Return whether a newly accepted connection would use one of the descriptors that are reserved for files.
 
-    The system hands out the lowest free number, so at least `descriptor` files are open. This limits all ports of a
-    process together, without a shared count. An eighth of the kept descriptors allows for the files that are always
-    open, and each port may always have that many connections, so that one full port does not close the others.
-
-    Args: descriptor: The descriptor of the new connection.
+    The system assigns the lowest free number, so at least `descriptor` files are open. This limits all ports of a
+    process together, without a shared counter. An eighth of the reserved descriptors allows for the files that are
+    always open. Each port may always have that many connections, so that one busy port does not lock out the others.
 
     Args:
+        descriptor: The descriptor of the new connection.
         connections: The number of other connections to the same port.
     """
     spare = descriptors_for_connections()
@@ -445,7 +500,7 @@ def is_short_of_descriptors(descriptor: int, connections: int) -> bool:
 
 
 def open_as_many_as_allowed() -> None:
-    """Every client is an open file, and the usual soft limit is for programs that cannot have many."""
+    """Raise the soft limit on open files as far as allowed, because each client connection needs a descriptor."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))

@@ -1,6 +1,6 @@
-"""Options that are declared once, as the fields of a frozen class that checks itself.
+"""Constructor options that are declared once, as the fields of a frozen, self-validating dataclass.
 
-`help()`, type checkers and `builder()` know the arguments of a constructor from these fields:
+`help()`, type checkers and `builder()` derive a constructor's parameters from these fields:
 
     class Server:
         @takes(ServerOptions)
@@ -9,7 +9,7 @@
 
     Server("a", members, join=True)
 
-With an object of them at hand, it is `Server(**vars(options))`.
+To construct a server from an existing options object, call `Server(**vars(options))`.
 """
 
 import inspect
@@ -29,9 +29,9 @@ T = TypeVar("T")
 
 
 class NotGiven:
-    """The default of an argument for which None has a meaning. Make one for each.
+    """A sentinel default for a parameter for which None is a meaningful value. Create one instance per parameter.
 
-    Help shows it as `...`, and not as an object at some address.
+    `help()` shows it as `...` instead of as an object with a memory address.
     """
 
     def __repr__(self) -> str:
@@ -43,24 +43,24 @@ SIZES: Final = {
     **{f"{letter}iB": 1024**power for power, letter in enumerate("KMGT", 1)},
     **{f"{letter}B": 1000**power for power, letter in enumerate("KMGT", 1)},
 }
-"""In bytes."""
+"""The number of bytes in each size unit."""
 
 TIMES: Final = {"us": 1, "ms": 1000, "s": 10**6, "m": 60 * 10**6, "h": 3600 * 10**6, "d": 86_400 * 10**6}
-"""In microseconds."""
+"""The number of microseconds in each time unit."""
 
 
 def amount_of(text: str, units: Mapping[str, int]) -> int | None:
-    """Read a number that names one of these units, such as 1.5GiB or 500ms; None for any other text."""
+    """Parse a number with a unit from `units`, such as 1.5GiB or 500ms, or return None if `text` has another form."""
     found = re.fullmatch(r"(\d{1,20}(?:\.\d+)?) ?([A-Za-z]+)", text, re.ASCII)
     return round(float(found[1]) * units[found[2]]) if found and found[2] in units else None
 
 
 class Range(NamedTuple):
-    """The numbers that an option takes, in Python and as a flag.
+    """The valid range of a numeric option, both in Python and as a command-line flag.
 
     Attributes:
-        unit: what they count.
-        zero: what 0 means, if it is taken whatever the least is.
+        unit: The name of the unit, for error messages.
+        zero: A description of what 0 means. If it is set, 0 is valid even below the minimum.
     """
 
     least: float
@@ -69,11 +69,11 @@ class Range(NamedTuple):
     zero: str = ""
 
     def has(self, number: float) -> bool:
-        """Whether the option takes this number."""
+        """Return whether `number` is a valid value for the option."""
         return (self.least <= number <= self.most and number < inf) or (number == 0 and bool(self.zero))
 
     def require(self, name: str, number: float) -> None:
-        """Raise ConfigurationError, unless the option of this name takes the number."""
+        """Raise ConfigurationError if `number` is not a valid value for the option called `name`."""
         if self.has(number):
             return
         if self.most < inf:
@@ -84,47 +84,52 @@ class Range(NamedTuple):
         raise ConfigurationError(f"{name} is {number!r}; it must be {words}{zero}", option=name)
 
 
-@dataclass(frozen=True, eq=False, repr=False)  # each method that is generated costs every program 0.2 ms
+@dataclass(frozen=True, eq=False, repr=False)  # each generated method adds 0.2 ms to the import time
 class Options:
-    """The base of these classes.
+    """The base class of dataclasses that declare and validate a constructor's options.
 
-    Making one raises ConfigurationError for values that cannot be, or contradict one another.
+    Raises:
+        ConfigurationError: If a value is invalid, or values contradict each other.
     """
 
     RANGES: ClassVar[Mapping[str, Range]] = {}
 
     def __post_init__(self) -> None:
-        """Check them, and give them their usual form."""
+        """Validate and normalize the options. Subclasses override this."""
 
     def expect_ranges(self) -> None:
-        """Raise ConfigurationError for an option that is given, and not within its range."""
+        """Raise ConfigurationError if an option that is not None lies outside its range in `RANGES`."""
         for name, within in self.RANGES.items():
             if (number := getattr(self, name)) is not None:
                 within.require(name, number)
 
     def expect(self, name: str, kind: Any, words: str) -> None:
-        """Raise ConfigurationError if this option is given and not of this kind, which people know by these words."""
+        """Raise ConfigurationError if the option `name` is neither None nor of `expected_type`.
+
+        Args:
+            description: A description of the expected type, for the error message.
+        """
         value = getattr(self, name)
         if value is not None and not isinstance(value, kind):
             raise ConfigurationError(f"{name}= is {words}, not {value!r}", option=name)
 
     def read(self, name: str, reader: Callable[[Any], object]) -> None:
-        """Give an option the form that `reader` makes of it."""
+        """Replace the value of the option `name` with `reader(value)`, attributing any error to that option."""
         with at_fault(name):
             self.settle(name, reader(getattr(self, name)))
 
     def settle(self, name: str, value: object) -> None:
-        """Give an option its usual form. Only for `__post_init__`."""
+        """Set an option of this frozen instance to its normalized value. Call this only from `__post_init__`."""
         object.__setattr__(self, name, value)
 
     def part(self, kind: type["Options"]) -> dict[str, Any]:
-        """Those that `kind` declares, too, by name."""
+        """Return the values of the options that `options_class` also declares, by name."""
         return {field.name: getattr(self, field.name) for field in fields(kind)}
 
 
 @contextmanager
 def at_fault(option: str) -> Iterator[None]:
-    """Give this name to the ConfigurationError that is raised inside, unless it has one."""
+    """Attribute a ConfigurationError raised inside the block to `option`, unless it already names an option."""
     try:
         yield
     except ConfigurationError as error:
@@ -133,10 +138,10 @@ def at_fault(option: str) -> Iterator[None]:
 
 
 def takes(kind: Callable[P, "Options"]) -> Callable[[Callable[..., None]], Callable[Concatenate[Any, P], None]]:
-    """Say of a constructor that its arguments are those of this class, with their types, defaults and explanations."""
+    """Return a decorator that gives a constructor the signature and documentation of an options class."""
 
     def decorate(construct: Any) -> Any:
-        construct.__wrapped__ = kind.__init__  # where `inspect.signature` looks
+        construct.__wrapped__ = kind.__init__  # `inspect.signature` follows this attribute
         construct.__doc__ = explanation(kind)
         return construct
 
@@ -144,13 +149,13 @@ def takes(kind: Callable[P, "Options"]) -> Callable[[Callable[..., None]], Calla
 
 
 def explanation(kind: Any) -> str:
-    """Return what a class of options says of them, with what it inherits."""
+    """Return the concatenated docstrings of an options class and its base classes."""
     declaring = [each for each in kind.__mro__ if issubclass(each, Options) and each is not Options]
     return "\n\n".join(cleandoc(each.__doc__ or "") for each in declaring)
 
 
 class Builder(Generic[T]):
-    """Collects options for one callable and calls it. Options are the callable's own keyword arguments."""
+    """Collects keyword arguments for a callable, and then calls it."""
 
     def __init__(self, factory: Callable[..., T], *arguments: Any) -> None:
         self._factory = factory
@@ -158,9 +163,10 @@ class Builder(Generic[T]):
         self._options: dict[str, Any] = {}
 
     def set(self, **options: Any) -> "Builder[T]":
-        """Set options by name; a later value replaces an earlier one. Returns the builder.
+        """Set options by name, replacing any earlier values, and return the builder.
 
-        Raises: ConfigurationError for a name the class does not take, listing those it takes.
+        Raises:
+            ConfigurationError: If the class has no option of that name. The message lists the valid names.
         """
         parameters = inspect.signature(self._factory).parameters
         takes_any = any(each.kind is each.VAR_KEYWORD for each in parameters.values())
@@ -174,9 +180,12 @@ class Builder(Generic[T]):
         return self
 
     def build(self) -> T:
-        """Make one instance; may be called again for another one with the same options.
+        """Create an instance with the collected options. It may be called again to create another instance.
 
-        Raises: ConfigurationError if a required argument is missing or given twice; whatever the class raises itself.
+        Exceptions from the constructor propagate.
+
+        Raises:
+            ConfigurationError: If a required argument is missing, or an argument is given twice.
         """
         try:
             inspect.signature(self._factory).bind(*self._arguments, **self._options)
@@ -187,10 +196,10 @@ class Builder(Generic[T]):
 
 
 class Buildable:
-    """Gives a class its `builder()`: `X.builder(*arguments).set(option=value).build()`."""
+    """A mixin that adds `builder()` to a class: `X.builder(*arguments).set(option=value).build()`."""
 
     @classmethod
     @deprecated("call the class with keyword arguments")
     def builder(cls: type[T], *arguments: Any) -> Builder[T]:
-        """A builder that will call this class with `arguments` and the options set."""
+        """Return a builder that will call this class with `arguments` and the options that are set on it."""
         return Builder(cls, *arguments)

@@ -1,8 +1,10 @@
-"""The place of data as a text names it: a directory of this host, or servers.
+"""Parses the location of Copycat's data: a local directory, or a `copycat://` URL that lists servers.
 
-Programs, settings of frameworks, commands and servers all read it here, because a text that meant two places would give
-two processes the same lock. Some texts have a second reading: earlier releases took `~`, white space and, at some
-doors, a % as a part of the name. What is there decides then, and if both are, an error names both.
+Applications, framework settings, commands and servers all use this parser. If they interpreted one string as two
+different locations, two processes could acquire the same lock.
+
+Some strings are ambiguous, because earlier releases treated `~`, white space and, in some entry points, `%` as part of
+the name. In that case, the directory that exists is used. If both exist, an error names both.
 """
 
 import logging
@@ -19,23 +21,26 @@ _log = logging.getLogger(__name__)
 
 SCHEME: Final = "copycat://"
 DIRECTORY: Final = SCHEME + "/"
-"""A URL with three slashes names a directory."""
+"""The prefix of a URL that names a local directory, which has three slashes."""
 PREFERENCES: Final = ("leader", "followers")
 
 _ADDRESSES: Final = re.compile(r"[^/\\\s]+:\d+(,[^/\\\s]+:\d+)*")
 _IP: Final = re.compile(r"(\d+\.){3}\d+|\[?(?P<six>[0-9A-Fa-f]*(:[0-9A-Fa-f.]*){2,})\]?")
 _SLIPPED: Final = re.compile(r"copycat(:/+|(:(?!\d+(,|$))|//+)(?=[^/]+:\d))(?P<rest>.+)")
-"""A URL that lacks a sign or two: `Path` takes a slash from every URL. But copycat:5001 is an address."""
+"""Matches a `copycat://` URL that lacks a colon or slash, for example because `Path` has collapsed its slashes.
+
+It does not match `copycat:5001`, which is an address.
+"""
 _PORT: Final = re.compile(r":\d+\s*(,|$)")
 _UNEXPANDED: Final = re.compile(r"\$[A-Za-z_]\w*|\$\{[^}]+\}|\$\(\w+\)|%[A-Za-z_]\w*%|~[\w.-]*(?=/|$)")
 _BYTE_ORDER_MARK: Final = "\ufeff"
 
 
 class DataDirectory(NamedTuple):
-    """A directory.
+    """A location that is a local data directory.
 
     Attributes:
-        is_shared: a URL names it, as one for all processes of this host.
+        is_shared: Whether it was given as a URL, which means that all processes on this host share the directory.
     """
 
     path: str
@@ -43,11 +48,11 @@ class DataDirectory(NamedTuple):
 
 
 class Servers(NamedTuple):
-    """The parts of copycat://h1:5001,h2:5001/orders?leader&tls=orders.pem.
+    """A parsed server URL, such as `copycat://h1:5001,h2:5001/orders?leader&tls=orders.pem`.
 
     Attributes:
-        prefers: one of PREFERENCES, or "".
-        is_only: whether no other servers are to be asked.
+        prefers: The preferred role of the server, which is one of PREFERENCES or "".
+        is_only: Whether the client must use only the listed servers.
     """
 
     members: str
@@ -58,9 +63,11 @@ class Servers(NamedTuple):
 
 
 def place_of(target: object) -> DataDirectory | Servers:
-    """Read a directory, as text or a path, or a URL.
+    """Parse `target` as a directory (a string or a path) or as a `copycat://` URL.
 
-    Raises TypeError for what is neither text nor a path; ConfigurationError for a text that names no place, or two.
+    Raises:
+        TypeError: If `target` is neither a string nor a path.
+        ConfigurationError: If `target` is malformed or ambiguous.
     """
     given: Any = os.fspath(target) if isinstance(target, str | PathLike) else None
     if not isinstance(given, str):
@@ -85,7 +92,11 @@ def place_of(target: object) -> DataDirectory | Servers:
 
 
 def directory_of(given: str) -> str:
-    """Read a directory where no servers can be meant. Raises ConfigurationError."""
+    """Parse a directory path or directory URL, in a context where a list of servers is not allowed.
+
+    Raises:
+        ConfigurationError: If the text is empty, is not a directory, or is ambiguous.
+    """
     text = _trimmed(given)
     if not text:
         raise ConfigurationError(f"{given!r} names no place: a directory is /srv/data, servers are {SCHEME}host:5001")
@@ -113,7 +124,7 @@ def directory_of(given: str) -> str:
 
 @lru_cache(maxsize=64)  # a path is parsed several times on its way to the disk
 def warn_if_unexpanded(directory: str) -> None:
-    """Warn, once for each path, if it begins with `$NAME`, `${NAME}`, `$(NAME)`, `%NAME%` or a `~` that was left."""
+    """Warn, once per path, if `directory` starts with an unexpanded `$NAME`, `${NAME}`, `$(NAME)`, `%NAME%` or `~`."""
     if found := _UNEXPANDED.match(directory):
         _log.warning(
             "the path %r begins with %s, which was not expanded and is taken as the name of a directory: pass the "
@@ -124,12 +135,12 @@ def warn_if_unexpanded(directory: str) -> None:
 
 
 def _trimmed(text: str) -> str:
-    """A text without what an editor, or the file of a secret, has left around it."""
+    """Strip the byte order mark and white space that an editor or a secrets file may have left around `text`."""
     return text.removeprefix(_BYTE_ORDER_MARK).strip()
 
 
 def _exact(path: str) -> str:
-    """The same directory, as a text that has no other reading."""
+    """Return `path` in a form that parses unambiguously, even if it starts with `~` or has surrounding spaces."""
     return os.path.join(os.path.abspath(path), "") if path != path.strip() or path.startswith("~") else path
 
 
@@ -141,10 +152,10 @@ def _two_readings(given: str, servers: str, directory: str) -> ConfigurationErro
 
 
 def _servers(text: str, end: str) -> Servers:
-    """Read a URL.
+    """Parse a `copycat://` URL that lists servers.
 
     Args:
-        end: the white space that was behind it, which earlier releases took for a part of the namespace.
+        end: The white space that followed the URL, which earlier releases treated as part of the namespace.
     """
     rest, _, query = text.removeprefix(SCHEME).partition("?")
     prefers = ""
@@ -163,7 +174,7 @@ def _servers(text: str, end: str) -> Servers:
                 f"{text!r}: {part!r} is nothing that a URL says; it may say ?leader, ?followers, ?only and ?tls=FILE"
             )
     if "://" in rest:
-        return Servers(rest)  # a mistake, which the list of members tells of
+        return Servers(rest)  # invalid; parsing the member list will report the error
     members, slash, namespace = rest.partition("/")
     if slash and end and not query:
         raise ConfigurationError(

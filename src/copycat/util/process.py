@@ -1,4 +1,4 @@
-"""This process and its kernel, by names that others recognise; and the children that it did not ask for."""
+"""Identifiers for the current process and its kernel, and reaping of adopted child processes."""
 
 import _socket  # which loads in a tenth of the time
 import os
@@ -9,27 +9,30 @@ from pathlib import Path
 SIZE_MAX = 64
 
 UNKNOWN_BOOT = "unknown-boot@"
-"""How `boot_id` begins where the system has none."""
+"""The prefix of the result of `boot_id` on systems that provide no boot id."""
 
 
 def process_name(path: str = "") -> str:
-    """A name by which people recognise this process, such as `billing.py[4120]@worker-7`, in at most 64 bytes of UTF-8;
-    of a long host name the end is missing.
+    """Return a human-readable name for this process, such as `billing.py[4120]@worker-7`.
+
+    The name has at most 64 bytes of UTF-8, so a long host name is truncated.
 
     Args:
-        path: of the program for which this one works; "": this is it.
+        path: The path of the program on whose behalf this process runs, or "" for this process's own program.
     """
     path = path or (sys.argv[0] if sys.argv and sys.argv[0] not in ("", "-c") else "python")
     folder, program = os.path.split(path)
-    if program == "__main__.py":  # of `python -m`
+    if program == "__main__.py":  # started with `python -m`
         program = os.path.basename(folder)
     name = f"{program[:24]}[{os.getpid()}]@{_socket.gethostname()}"
     return name.encode("utf-8", "replace")[:SIZE_MAX].decode("utf-8", "ignore")
 
 
 def boot_id() -> str:
-    """Return an id that no other kernel has, nor this one after its next start: two processes with the same run on one
-    kernel, in containers or not. Where the system has none, the name of the host stands in for it.
+    """Return an id that is unique to the running kernel and changes at every boot.
+
+    Two processes with the same id run on the same kernel, whether or not they are in containers. If the system has no
+    boot id, the host name is used instead.
 
     Source: random(4) of Linux; sysctl(3) of macOS.
     """
@@ -42,30 +45,35 @@ def boot_id() -> str:
 
 
 def process_space() -> str:
-    """Name the space in which this process has its number: the first ones of two containers have the same."""
+    """Return a name for this process's PID namespace, or "" if the system has no namespaces.
+
+    Processes in different containers can have the same process id.
+    """
     try:
         return f"pid namespace {os.stat('/proc/self/ns/pid').st_ino}"
     except OSError:
-        return ""  # there is one for all
+        return ""
 
 
 def bury(name: str) -> bool:
-    """Take the status of the children with this name that have ended. Returns whether there are others.
+    """Reap the exited child processes called `name`, and return whether any children of that name are still running.
 
-    A process without a parent becomes a child of the first one in its container. If that is a program, and not an init,
-    it would stay there as a zombie. Source: proc(5), "children" and "comm"; only Linux has these, and containers.
+    An orphaned process becomes a child of the first process in its container. If that is an application rather than an
+    init, the orphan would remain a zombie. Only Linux has containers and the files that this function reads.
+
+    Source: proc(5), "children" and "comm".
     """
     others = False
     with suppress(OSError):
         for child in Path(f"/proc/self/task/{os.getpid()}/children").read_bytes().split():
-            with suppress(OSError):  # the program has taken it just now
+            with suppress(OSError):  # the application has just reaped it
                 if Path(f"/proc/{int(child)}/comm").read_bytes().strip() == name.encode():
                     others |= os.waitpid(int(child), os.WNOHANG)[0] == 0
     return others
 
 
 def _sysctl(name: bytes) -> str:
-    import ctypes  # only here: others never need it
+    import ctypes  # imported lazily, because only macOS needs it
 
     system = ctypes.CDLL(None, use_errno=True)
     value = ctypes.create_string_buffer(64)

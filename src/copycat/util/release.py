@@ -1,6 +1,6 @@
-"""The number of this release."""
+"""The version number of this release."""
 
 from typing import Final
 
 RELEASE: Final = "0.10.0"
-"""The latest heading of CHANGELOG.md."""
+"""The version number, which must match the latest heading in CHANGELOG.md."""

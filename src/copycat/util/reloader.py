@@ -19,6 +19,9 @@ def may_have_reloader() -> bool:
 
 
 def is_reloader_parent() -> bool:
-    """Whether a reloader runs in this process, which is not its child. Each reloader installs a handler for SIGTERM."""
+    """Return whether this process is a development server's reloader, rather than the child that it restarts.
+
+    A reloader is recognized by the SIGTERM handler that it installs.
+    """
     variable = RELOADERS.get(getattr(signal.getsignal(signal.SIGTERM), "__module__", ""))
     return variable is not None and os.environ.get(variable) != "true"

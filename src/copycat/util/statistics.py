@@ -1,4 +1,4 @@
-"""Durations counted on the hot path, and snapshots of them that do not change while they are read."""
+"""Latency histograms that are cheap enough for the hot path, and immutable snapshots of them."""
 
 from collections import deque
 from collections.abc import Callable
@@ -10,7 +10,10 @@ BUCKETS = 65  # bucket n holds durations of n significant bits; 64 bits of nanos
 
 
 class Latencies(DataStruct, frozen=True, kw_only=True):
-    """A histogram at one moment. All zero if nothing was recorded; quantiles are upper bounds within a factor of 2."""
+    """An immutable summary of a latency histogram.
+
+    All fields are zero if nothing was recorded. The quantiles are upper bounds that are accurate within a factor of 2.
+    """
 
     count: int = 0
     mean_ns: int = 0
@@ -21,7 +24,7 @@ class Latencies(DataStruct, frozen=True, kw_only=True):
 
 
 class Histogram:
-    """Durations in buckets of powers of two: a fixed 65 integers, whatever is recorded."""
+    """A histogram of durations with 65 power-of-two buckets, which takes constant memory."""
 
     __slots__ = ("_buckets", "count", "maximum_ns", "total_ns")
 
@@ -32,7 +35,7 @@ class Histogram:
         self.maximum_ns = 0
 
     def record(self, duration_ns: int) -> None:
-        """Count one duration in nanoseconds; a negative one counts as 0."""
+        """Record one duration in nanoseconds. A negative duration counts as 0."""
         if duration_ns < 0:
             duration_ns = 0
         self._buckets[min(duration_ns.bit_length(), BUCKETS - 1)] += 1
@@ -42,18 +45,21 @@ class Histogram:
             self.maximum_ns = duration_ns
 
     def count_above(self, bits: int) -> int:
-        """Count the durations that have more significant bits than so many."""
+        """Return the number of recorded durations of at least `2**bits` nanoseconds."""
         return sum(self._buckets[bits + 1 :])
 
     def counts_up_to(self, bits: range) -> list[int]:
-        """Count the durations that have no more significant bits than each of these, which are consecutive."""
+        """Return the cumulative number of durations below `2**n` nanoseconds for each `n` in the range `bits`."""
         first = sum(self._buckets[: bits.start + 1])
         return list(accumulate(self._buckets[bits.start + 1 : bits.stop], initial=first))
 
     def quantile(self, q: float) -> int:
-        """Nanoseconds that a share `q` (0..1) of the durations did not exceed; less than twice too high; 0 when empty.
+        """Return an upper bound in nanoseconds for the quantile `q`, or 0 if the histogram is empty.
 
-        Raises: ValueError if `q` is outside 0..1.
+        The bound is less than twice the exact value.
+
+        Raises:
+            ValueError: If `q` is not between 0 and 1.
         """
         if not 0 <= q <= 1:
             raise ValueError(f"a quantile lies in 0..1, not at {q}")
@@ -65,7 +71,7 @@ class Histogram:
         return self.maximum_ns
 
     def snapshot(self) -> Latencies:
-        """The histogram as it is now."""
+        """Return an immutable summary of the durations recorded so far."""
         return Latencies(
             count=self.count,
             mean_ns=self.total_ns // self.count if self.count else 0,
@@ -77,23 +83,25 @@ class Histogram:
 
 
 class CommitTimes:
-    """The times that blocks take from a leader's log to its state. The clock is read twice for each, whatever it holds.
+    """Measures the time from appending a block to the leader's log until the block is applied.
+
+    The clock is read twice per block, however many commands the block holds.
 
     Args:
-        monotonic: gives the time in seconds.
+        monotonic: Returns the current time in seconds.
     """
 
     def __init__(self, monotonic: Callable[[], float]) -> None:
         self.durations = Histogram()
         self._monotonic = monotonic
-        self.under_way: deque[tuple[int, float]] = deque()  # last index and beginning of each block
+        self.under_way: deque[tuple[int, float]] = deque()  # last index and append time of each unapplied block
 
     def stored(self, last_index: int) -> None:
-        """A block of this leader's has entered its log."""
+        """Record that the leader has appended a block that ends at `last_index`."""
         self.under_way.append((last_index, self._monotonic()))
 
     def applied(self, index: int) -> None:
-        """The state has all up to `index`. To be called only while some are `under_way`."""
+        """Record the latency of all blocks up to `index`, which are now applied. `in_flight` must not be empty."""
         under_way = self.under_way
         if under_way[0][0] <= index:
             now = self._monotonic()
@@ -101,5 +109,5 @@ class CommitTimes:
                 self.durations.record(round((now - under_way.popleft()[1]) * 1e9))
 
     def forget(self) -> None:
-        """Another leads, who may replace the blocks that are under way."""
+        """Discard the unapplied blocks after losing leadership, because the new leader may overwrite them."""
         self.under_way.clear()
