@@ -143,7 +143,7 @@ def write_backup(
     """
     best = salvage.best
     executor = replay(disk, best.found, make_machines, codec)
-    check(executor.applied_index == best.end.index, "a replay comes to the end of the log", executor.applied_index)
+    check(executor.applied_index == best.end.index, "a replay reaches the end of the log", executor.applied_index)
     encoder = SnapshotEncoder(
         SnapshotHeader(
             index=best.end.index,
@@ -222,7 +222,7 @@ def _end(disk: Disk, found: Inspection) -> LogBase:
         return newest.header.base
     for block in blocks_of(disk, found, found.first_index):
         end = LogBase(block.last_index, block.term, block.chain, block.time)
-    check(end.index == found.last_index, "the sound log ends where its last block does", end.index, found.last_index)
+    check(end.index == found.last_index, "the valid log ends with its last block", end.index, found.last_index)
     return end
 
 

@@ -74,7 +74,7 @@ def _why_no_place(path: str, paths: Iterable[str]) -> str:
     meant = path.removesuffix("*").strip("/")
     instead = f"write {meant!r}" if meant else "leave the path out"
     return (
-        f"there is nothing at {path!r}, where a star or a slash in front is a letter like others. A right holds at a "
+        f"there is nothing at {path!r}, and a star or a leading slash has no special meaning. A right holds at a "
         f"path and all below it: {instead}"
     )
 
@@ -329,7 +329,7 @@ def read_request(frame: bytes) -> tuple[int, AccessRequest]:
     _, request = unpack(HEADER_ACCESS, frame)
     asked = decode_access_request(frame[HEADER_ACCESS.size :])
     if asked.act not in BY_REQUEST:
-        raise ProtocolError(f"a client asks for {asked.act}, which is only noted")
+        raise ProtocolError(f"a client sent the admin command {asked.act}, which only a leader may log")
     return request, asked
 
 

@@ -161,7 +161,7 @@ class Peers:
         if (called := self._called.get(member)) is not None:
             called.set()
         if (link := self._links.get(member)) is not None and self._checks[member].calls() is Advice.REDIAL:
-            link.abort(TransportError(f"{member} has called again"))
+            link.abort(TransportError(f"{member} has reconnected"))
 
     def _call_ended(self, member: str, connection: Connection) -> None:
         if self._calls.get(member) is connection:

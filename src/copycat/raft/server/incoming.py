@@ -539,7 +539,7 @@ class IncomingFrames:
             first = blocks[0]
             follows = (first.first_index, first.chain_before) == (append.previous_index + 1, append.previous_chain)
             if not follows or blocks[-1].term > append.term:
-                raise ProtocolError(f"an append of term {append.term} after {append.previous_index} holds other blocks")
+                raise ProtocolError(f"an append of term {append.term} after {append.previous_index} has wrong blocks")
         append.blocks = blocks
         return append
 

@@ -443,7 +443,7 @@ class MembershipChanges:
         keeps_up = held >= last or rounds.keeps_up
         rounds.begin(last, raft.config.election_timeout_ms / 2000)
         if progress.probing or progress.transfer is not None or progress.refilling or not keeps_up:
-            return f"{name} is not level yet: it holds entries up to {held} of {last}"
+            return f"{name} has not caught up yet: it holds entries up to {held} of {last}"
         return None
 
     def _transfer(self, raft: Raft, origin: Origin, request: int, name: str) -> None:

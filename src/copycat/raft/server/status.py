@@ -354,7 +354,7 @@ KINDS = {
         needs_leader=True,  # only a leader expires sessions
     ),
     "no_snapshot": ProblemKind(
-        todo="Mend what the message names. Until then the log keeps growing.",
+        todo="Fix the cause that the message names. Until then the log keeps growing.",
         over="snapshots again",
     ),
     "over_quota": ProblemKind(
