@@ -68,7 +68,7 @@ class DirectoryLock(LockHandle, Protocol):
         """
 
     def note(self, line: str, *, there: bool) -> None:
-        """Add `line` to the lock file if `present` is true, and otherwise remove it.
+        """Add `line` to the lock file if `there` is true, and otherwise remove it.
 
         Raises:
             OSError: If the lock file cannot be written.

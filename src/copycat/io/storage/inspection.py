@@ -84,7 +84,7 @@ class SnapshotReport:
 
     Attributes:
         chunks: The number of chunks that were read successfully.
-        is_valid: Whether the whole file passed verification.
+        is_sound: Whether the whole file passed verification.
     """
 
     path: str

@@ -608,7 +608,7 @@ class PlaceLock:
         return "".join(f"{line}\n" for line in self._lines)
 
     def note(self, line: str, *, there: bool) -> None:
-        """Add `line` to the lock file if `present` is true, and otherwise remove it.
+        """Add `line` to the lock file if `there` is true, and otherwise remove it.
 
         Raises:
             OSError: If the lock file cannot be written.
