@@ -95,7 +95,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", MARKER)
     count = config.getoption("--copycat-seeds")
     if count is not None and count < 1:
-        raise pytest.UsageError(f"--copycat-seeds: there is 1 seed at least, not {count}")
+        raise pytest.UsageError(f"--copycat-seeds: the number of seeds must be at least 1, not {count}")
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -104,7 +104,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if FIXTURE not in metafunc.fixturenames:
         if any(mark.name == "copycat" for mark in metafunc.definition.own_markers):
             pytest.fail(
-                f"{name} is marked with copycat and does not take {FIXTURE}, which that is about", pytrace=False
+                f"{name} is marked with copycat and does not take {FIXTURE}, which the marker configures", pytrace=False
             )
         return
     if _coroutine_function(metafunc.function) is None:
@@ -118,7 +118,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 def _seeds(name: str, given: Any) -> list[int]:
     seeds = list(given) if isinstance(given, Iterable) else [given]
     if not isinstance(given, Iterable) or not seeds or not all(type(seed) is int for seed in seeds):
-        pytest.fail(f"{name}: seeds are some numbers, such as range(10), not {given!r}", pytrace=False)
+        pytest.fail(f"{name}: seeds must be integers, such as range(10), not {given!r}", pytrace=False)
     return seeds
 
 

@@ -86,7 +86,7 @@ def test_the_page_says_what_became_of_the_run_and_what_was_not_possible() -> Non
     assert "Everything held" in page()
     assert "not possible on that machine: clock: there is no C compiler" in page()
     bad = page(ok=False, problems=["waited <60> s in vain"])
-    assert "That must not be" in bad
+    assert "Checks failed" in bad
     assert "waited &lt;60&gt; s in vain" in bad
 
 

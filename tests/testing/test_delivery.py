@@ -72,17 +72,17 @@ def test_what_a_topic_may_do_passes(steps: list[str]) -> None:
         (["1 listen", "1 receive a"], "process 1 received 'a', which was never published"),
         (
             ["1 listen", "0 publish- a", "1 receive a"],
-            "process 1 received 'a', which never took effect, as its publisher knows",
+            "process 1 received 'a', whose publish was reported as failed",
         ),
         (["1 listen", "0 publish a"], "process 1 never received 'a'"),
         (["1 listen", "1 close", "1 listen", "0 publish a"], "process 1 never received 'a'"),
         (
             ["1 listen", "0 publish a", "0 publish b", "1 receive b", "1 close"],
-            "process 1 never received 'a', but what came after it",
+            "process 1 never received 'a', but received a later message",
         ),
         (
             ["1 listen", "2 listen", "0 publish? a", "3 publish? b", "1 receive a", "1 receive b", "2 receive b"],
-            "process 2 never received 'a', but what came after it",
+            "process 2 never received 'a', but received a later message",
         ),
         (["1 listen", "2 listen", "0 publish~ a", "1 receive a"], "process 2 never received 'a'"),
         (
@@ -123,7 +123,9 @@ def test_what_no_one_order_explains_is_found(steps: list[str]) -> None:
 def test_what_may_still_come_is_not_missed_in_a_history_that_is_not_settled() -> None:
     steps = ["1 listen", "0 publish a", "0 publish b", "0 publish c", "1 receive b"]
 
-    assert check_delivery(history(*steps), settled=False) == ["process 1 never received 'a', but what came after it"]
+    assert check_delivery(history(*steps), settled=False) == [
+        "process 1 never received 'a', but received a later message"
+    ]
 
 
 def test_topics_are_told_apart() -> None:

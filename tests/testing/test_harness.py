@@ -136,7 +136,7 @@ def test_a_query_that_changes_the_machine_is_found() -> None:
             self.asked += 1
             return self.asked
 
-    with pytest.raises(AssertionError, match="a query changes nothing"):
+    with pytest.raises(AssertionError, match="a query must not change the state"):
         StateMachineHarness(Careless).query(1)
 
 
@@ -171,7 +171,7 @@ def test_timers_fire_when_log_time_has_passed_and_never_before(room: StateMachin
     room.advance(0.001)
 
     assert room.machine.shown_out == [(ann.id, due)]
-    with pytest.raises(ConfigurationError, match="positive seconds"):
+    with pytest.raises(ConfigurationError, match="seconds must be positive"):
         room.advance(0)
 
 

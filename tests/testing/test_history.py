@@ -165,7 +165,7 @@ def test_what_cannot_be_is_refused_by_its_line(lines: list[str], message: str) -
         (b'{"format"', "the file is empty"),
         (b"\n", "not JSON"),
         (b"[]\n", "not a JSON object"),
-        (b'{"time": 0}\n', "the format is None; what can be read here is 'copycat-history/1'"),
+        (b'{"time": 0}\n', "the format is None; the supported format is 'copycat-history/1'"),
         (b'{"format": "copycat-history/2"}\n', "the format is 'copycat-history/2'"),
         (b'{"format": "caf\xe9"}\n', "not JSON: 'utf-8' codec"),
     ],

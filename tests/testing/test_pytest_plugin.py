@@ -198,7 +198,9 @@ async def test_it(copycat_cluster):
     run(pytester, text).assert_outcomes(failed=1)
     run(pytester, text, "--copycat-seeds", "5").assert_outcomes(passed=5)
 
-    assert "--copycat-seeds: there is 1 seed at least, not 0" in told(pytester, text, "--copycat-seeds", "0")
+    assert "--copycat-seeds: the number of seeds must be at least 1, not 0" in told(
+        pytester, text, "--copycat-seeds", "0"
+    )
 
 
 @pytest.mark.long
@@ -210,7 +212,7 @@ async def test_it(copycat_cluster):
             "takes seeds=…, members=…, resources=…, machines=…, config=…, rule=…, not range(0, 3)",
         ),
         ("(seed=3)", "not seed"),
-        ("(seeds=3)", "test_it: seeds are some numbers, such as range(10), not 3"),
+        ("(seeds=3)", "test_it: seeds must be integers, such as range(10), not 3"),
         ("(seeds=[])", "such as range(10), not []"),
         ("(seeds=['1'])", "such as range(10), not ['1']"),
         ("(seeds='12')", "such as range(10), not '12'"),

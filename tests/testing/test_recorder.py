@@ -187,7 +187,7 @@ def test_a_file_replaces_what_was_there(tmp_path: Path) -> None:
 
 
 def test_the_format_is_no_fact_to_give_and_nothing_is_opened_for_it(tmp_path: Path) -> None:
-    with pytest.raises(HistoryError, match=r"not a fact to be given"):
+    with pytest.raises(HistoryError, match=r"cannot be passed as metadata"):
         Recorder(tmp_path / "run.jsonl", format="mine")
     assert not list(tmp_path.iterdir())
 

@@ -65,7 +65,7 @@ def test_a_warning_names_what_goes_over_a_set_in_no_order() -> None:
             self.seen += list(self.numbers)
             return [tag for tag in sorted(self.tags) if any(tag in other for other in self.tags)]
 
-    with pytest.warns(UserWarning, match="goes over self.tags, whose order is another in each process") as caught:
+    with pytest.warns(UserWarning, match="goes over self.tags, whose order differs between processes") as caught:
         StateMachineHarness(Tags).check_replay()
     assert len(caught) == 3
 
@@ -140,7 +140,7 @@ def test_an_argument_that_is_kept_and_changed_later_is_named_by_its_line() -> No
     harness.apply(Teams.join("bob"))
 
     assert harness.machine.teams == {"red": ["ann", "bob"]}
-    assert re.search(r"test_suspects\.py:\d+ keeps people as it came: keep a copy", refusal(harness))
+    assert re.search(r"test_suspects\.py:\d+ stores people without copying it", refusal(harness))
 
 
 def test_a_set_that_is_an_argument_or_made_on_the_way_is_warned_of_too() -> None:
@@ -156,6 +156,6 @@ def test_a_set_that_is_an_argument_or_made_on_the_way_is_warned_of_too() -> None
             self.drawn = [*set(more)]
             self.drawn += sorted(set(more)) + [str(number) for number in numbers]
 
-    with pytest.warns(UserWarning, match="whose order is another in each process") as caught:
+    with pytest.warns(UserWarning, match="whose order differs between processes") as caught:
         StateMachineHarness(Draws).check_replay()
     assert [str(each.message).split(" goes over ")[1].split(",")[0] for each in caught] == ["names", "set(more)"]

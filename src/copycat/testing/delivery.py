@@ -96,7 +96,7 @@ class _Topic:
     def _take_publish(self, place: int, event: Event) -> None:
         if event.type == INVOKE:
             if event.value in self._messages:
-                raise HistoryError(f"{event.value!r} is published twice; make every message its own", line=place + 2)
+                raise HistoryError(f"{event.value!r} is published twice; messages must be unique", line=place + 2)
             self._messages[event.value] = self._publishing[event.process] = _Message(place)
             return
         message = self._publishing.pop(event.process)
@@ -131,7 +131,7 @@ class _Topic:
             elif value not in self._messages:
                 yield f"received {value!r}, which was never published"
             elif self._messages[value].is_refused:
-                yield f"received {value!r}, which never took effect, as its publisher knows"
+                yield f"received {value!r}, whose publish was reported as failed"
             elif index is not None:
                 if index <= last:
                     yield f"received {value!r} of index {index} after index {last}"
@@ -148,7 +148,7 @@ class _Topic:
             if value in received or not message.is_certain or message.begun < listener.opened:
                 continue
             if (value,) in before:
-                yield f"never received {value!r}, but what came after it"
+                yield f"never received {value!r}, but received a later message"
             elif settled and listener.closed is None:
                 yield f"never received {value!r}"
 

@@ -272,7 +272,7 @@ def header(facts: Mapping[str, Any]) -> str:
         HistoryError: If `facts` has the key "format".
     """
     if "format" in facts:
-        raise HistoryError(f"the format is {FORMAT}: it is not a fact to be given")
+        raise HistoryError(f"the format cannot be passed as metadata: it is always {FORMAT}")
     return json.dumps({"format": FORMAT, **facts})
 
 
@@ -361,7 +361,7 @@ def _header(line: bytes) -> dict[str, Any]:
         raise HistoryError(str(error), line=1) from None
     found = facts.pop("format", None)
     if found != FORMAT:
-        raise HistoryError(f"the format is {found!r}; what can be read here is {FORMAT!r}", line=1)
+        raise HistoryError(f"the format is {found!r}; the supported format is {FORMAT!r}", line=1)
     return facts
 
 

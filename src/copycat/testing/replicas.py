@@ -89,8 +89,8 @@ class ReplicatedLog(Generic[R]):
         published = [replica.executor.take_published() for replica in self.replicas]
         first = outcomes[0]
         if not isinstance(first[0] if first else None, Registered):  # sessions compare by identity
-            check(all(each == first for each in outcomes), "replicas answer alike", *outcomes)
-        check(all(each == published[0] for each in published), "replicas publish alike", *published)
+            check(all(each == first for each in outcomes), "all replicas return the same results", *outcomes)
+        check(all(each == published[0] for each in published), "all replicas publish the same events", *published)
         if published[0] and self._on_published is not None:
             self._on_published(published[0])
         return first[0] if first else Ended(0, End.UNKNOWN)

@@ -358,7 +358,7 @@ def impossible(kinds: Sequence[str], why_no_clock: str | None = None) -> dict[st
         if no_strace is not None:
             found["disk: sync error"] = found["disk: slow sync"] = no_strace
         if "disk: full" in found and no_strace is not None:
-            found["disk"] = "nothing of it is possible here"
+            found["disk"] = "no disk fault can be injected on this machine"
     return found
 
 

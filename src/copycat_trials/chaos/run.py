@@ -183,22 +183,22 @@ class _Run:
         self._healed_at = self._now()
         await self._servers.wait_for_leader()
         before = self._clients.acknowledged()
-        await self._within("every client to be answered again", self._served(before))
+        await self._within("every client to be served again", self._served(before))
 
     async def _settle(self) -> None:
         """Wait for pending calls and events, then kill and restart all servers, and read the final state."""
-        await self._within("the calls under way to end", self._clients.rest())
+        await self._within("the pending calls to complete", self._clients.rest())
         workload = Workload(site_of(self._job, ProcessGround(self._job), self._recorder), WORKS)
         async with client_of(self._servers.addresses, session_timeout=30.0) as client:
             await workload.say_last(client)
-            await self._within("everything to be heard", self._clients.wait())
+            await self._within("all events to be received", self._clients.wait())
             self._servers.take_down(self._servers.members)
             self._recorder.fault("kill all, once more")
             await self._servers.bring_up(self._servers.members)
             await self._servers.wait_for_leader()
             # Invariants 25 and 26: the final reads are recorded in the history, and checked with the other operations.
             await workload.conclude(client)
-        await self._within("the members to be level", self._level())
+        await self._within("all members to apply the same index", self._level())
 
     async def _within(self, what: str, work: Awaitable[Any]) -> None:
         try:

@@ -156,7 +156,7 @@ def render(history: History, *, slots: Mapping[int, int], members: Sequence[str]
         "seed": verdict["settings"]["seed"],
     }
     return _PAGE.substitute(
-        title="Everything held" if verdict["ok"] else "That must not be",
+        title="Everything held" if verdict["ok"] else "Checks failed",
         state="good" if verdict["ok"] else "bad",
         figures="".join(
             f"<div><b>{escape(f'{each:,}' if isinstance(each, int) else each)}</b>{escape(name)}</div>"

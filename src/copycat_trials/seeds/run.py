@@ -193,7 +193,7 @@ async def _form(
         )
     else:
         nemesis.follow([action for action in actions if action.at < settings.forming])
-    await cluster.until(lambda: cluster.loop.now >= settings.forming, 2 * settings.forming, "the last member to come")
+    await cluster.until(lambda: cluster.loop.now >= settings.forming, 2 * settings.forming, "the last member to start")
     cluster.start(*settings.latecomers)
     await cluster.until(lambda: all(node.is_up for node in cluster.nodes.values()), LIVENESS_SECONDS, "all members")
     await cluster.elected(LIVENESS_SECONDS)
@@ -312,7 +312,7 @@ async def mend(cluster: SimulatedCluster) -> None:
         cluster.crash(name)
         cluster.nodes[name].has_left = True
     await cluster.elected(LIVENESS_SECONDS)
-    await cluster.until(lambda: not cluster.membership.is_changing, LIVENESS_SECONDS, "members that are certain")
+    await cluster.until(lambda: not cluster.membership.is_changing, LIVENESS_SECONDS, "a committed configuration")
 
 
 async def recover(cluster: SimulatedCluster, workload: Workload, settings: Settings) -> None:
@@ -325,7 +325,9 @@ async def recover(cluster: SimulatedCluster, workload: Workload, settings: Setti
     if settings.upgrade:
         await _finish_upgrade(cluster, settings)
     hosts = [node.host for node in cluster.nodes.values() if node.host is not None]
-    await cluster.until(lambda: all(each.is_running or each.is_dead for each in hosts), LIVENESS_SECONDS, "all to wake")
+    await cluster.until(
+        lambda: all(each.is_running or each.is_dead for each in hosts), LIVENESS_SECONDS, "all hosts to run"
+    )
     await asyncio.sleep(settings.election_timeout_ms / 500)
     await cluster.elected(LIVENESS_SECONDS)  # the leader may have stepped down just as the cluster was healed
     term = max(map(cluster.term, cluster.nodes))
@@ -333,9 +335,9 @@ async def recover(cluster: SimulatedCluster, workload: Workload, settings: Setti
     before, calls = workload.counts.ok, 5 * len(settings.work)
     await cluster.until(lambda: workload.counts.ok > before + calls, LIVENESS_SECONDS, "calls to be answered")
     await answer_all(cluster, LIVENESS_SECONDS)
-    await cluster.until(lambda: cluster.loop.now >= calm, LIVENESS_SECONDS, "some calm")
+    await cluster.until(lambda: cluster.loop.now >= calm, LIVENESS_SECONDS, "the stable period")
     if elections := max(map(cluster.term, cluster.nodes)) - term:
-        raise SimulationError(f"34: nothing hindered anybody, and there were {elections} elections")
+        raise SimulationError(f"34: the cluster had no faults, but there were {elections} elections")
 
 
 async def _finish_upgrade(cluster: SimulatedCluster, settings: Settings) -> None:
@@ -365,7 +367,7 @@ async def conclude(cluster: SimulatedCluster, workload: Workload, settings: Sett
     workload.stop()
     await cluster.until(lambda: not workload.living, LIVENESS_SECONDS, "pending calls to end")
     await _look(cluster, workload)
-    await cluster.until(workload.is_settled, LIVENESS_SECONDS, "all events to be heard")
+    await cluster.until(workload.is_settled, LIVENESS_SECONDS, "all events to be received")
     await cluster.level()
     return workload.verdicts()
 
@@ -377,7 +379,7 @@ async def _look(cluster: SimulatedCluster, workload: Workload) -> None:
         await cluster.run_on(JUDGE, workload.say_last(client))
         await cluster.run_on(JUDGE, workload.conclude(client))
     except CopycatError as error:
-        raise SimulationError(f"what there is cannot be read in the end: {error}") from error
+        raise SimulationError(f"the final state cannot be read in the end: {error}") from error
 
 
 WRITER = "writer"
@@ -449,7 +451,7 @@ async def answer_all(cluster: SimulatedCluster, seconds: float) -> None:
     calls = {name: cluster.run_on(name, call(name)) for name in cluster.clients if not cluster.hosts[name].is_dead}
     await asyncio.wait(calls.values(), timeout=seconds)
     if waiting := [name for name, task in calls.items() if not task.done()]:
-        raise SimulationError(f"34: nothing hinders anybody, and {', '.join(waiting)} got no answer in {seconds:g} s")
+        raise SimulationError(f"34: the cluster has no faults, but {', '.join(waiting)} got no answer in {seconds:g} s")
 
 
 def growths(cluster: SimulatedCluster) -> Iterator[str]:

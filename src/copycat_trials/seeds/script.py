@@ -87,11 +87,11 @@ class Script:
         if not 1 <= settings.members <= MEMBERS_MAX:
             raise ScriptError(f"a cluster has 1 to {MEMBERS_MAX} members, not {settings.members}")
         if settings.clients < 1:
-            raise ScriptError("without clients nothing happens: let there be 1 at least")
+            raise ScriptError("a script needs at least 1 client")
         if not settings.work or not set(settings.work) <= WORKS.keys():
             raise ScriptError(f"clients do {', '.join(WORKS)}, not {' '.join(settings.work) or 'nothing'}")
         if not 0 < self.seconds < math.inf:
-            raise ScriptError(f"faults last for some seconds, not for {self.seconds:g}")
+            raise ScriptError(f"seconds must be positive and finite, not {self.seconds:g}")
         try:
             settings.config()
             parse_knobs(settings.knobs)
@@ -219,7 +219,7 @@ def _read_setting(words: list[str], found: dict[str, Any]) -> None:
 
 def _action(words: list[str]) -> Action:
     if len(words) < 2:
-        raise ValueError("a time, and then a fault: " + ", ".join(FAULTS))
+        raise ValueError("the time must be followed by a fault: " + ", ".join(FAULTS))
     at = _number(words[0])
     name = words[1]
     rest = words[2:]
@@ -283,7 +283,7 @@ def _check_hosts(script: Script, actions: list[tuple[int, Action]]) -> None:
         if action.fault == "join":
             joins = str(action.arguments["member"])
             if joins in members or joins in clients:
-                raise ScriptError(f"member={joins}: there is one by that name", line=line)
+                raise ScriptError(f"member={joins}: that name is already in use", line=line)
             members.append(joins)
         for key, name in action.hosts():
             known = members if key.startswith("member") else clients if key == "client" else members + clients

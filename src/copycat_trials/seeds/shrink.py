@@ -73,7 +73,7 @@ class _Shrinking:
         self._tries = tries
         self._tried = 0
         self._known = {str(script)}
-        tell(f"looking for less that fails like this: {report.problems[0]}")
+        tell(f"looking for a smaller script with this failure: {report.problems[0]}")
 
     def result(self) -> Script:
         steps = (

@@ -109,9 +109,9 @@ class CacheWork(Work):
             copy = [*LEFT]
         left = list(await cache.get_many("abcd"[at] for at in range(4)))
         if left != [*LEFT]:
-            self.report(f"10: b was used longest ago and had to make room, and these are there: {left}")
+            self.report(f"10: b was least recently used and should have been evicted, but the keys are: {left}")
         if copy != [*LEFT]:
-            self.report(f"38: b had to make room, and these are in the live copy: {copy}")
+            self.report(f"38: b should have been evicted, but the mirror has: {copy}")
 
     async def _fill(self, cache: DistributedCache[str, str]) -> None:
         await cache.put("c", "")

@@ -219,7 +219,7 @@ def _differences(seen: Mapping[str, Sequence[Change]], left: Iterable[Mapping[st
         if after is not None:
             records[key] = after
     if records.pop(LAST.decode(), None) is not None:
-        yield from (f"38: those who follow know of {records}, and it holds {each}" for each in left if records != each)
+        yield from (f"38: watchers saw {records}, but the store holds {each}" for each in left if records != each)
     for name, changes in seen.items():
         if [*changes] != [*whole[: len(changes)]]:
             yield f"38: {name} has not seen the changes of the store that others saw"

@@ -61,7 +61,7 @@ class PresenceWork(Work):
                 self.note(THERE, sorted(alive))
                 return
             await asyncio.sleep(1)
-        self.report(f"42: {sorted(alive)} live and have said so, and there are {sorted(there)}")
+        self.report(f"42: {sorted(alive)} are alive and registered, but the set has {sorted(there)}")
 
     @classmethod
     def judge(cls, history: History) -> Iterator[Check]:

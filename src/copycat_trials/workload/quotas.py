@@ -85,7 +85,7 @@ class QuotasWork(Work):
         )
         beyond = (f"43: there were {size} entries where {ENTRIES_MAX} may be" for size in sizes if size > ENTRIES_MAX)
         yield checked(f"{cls.path}: no more than the quota", len(sizes), beyond)
-        yield checked(f"{cls.path}: refused", len(refused), (f"43: {name} was not to remove anything" for name in kept))
+        yield checked(f"{cls.path}: refused", len(refused), (f"43: {name} was refused a removal" for name in kept))
 
 
 BYTES_MAX = 6000

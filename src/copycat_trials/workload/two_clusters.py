@@ -60,7 +60,7 @@ class TwoClustersWork(Work):
                     await mistakes[what]()
             except CopycatError as error:
                 if type(error) not in REFUSALS:
-                    self.report(f"41: {name} used {what}, and that went as far as {error!r}")
+                    self.report(f"41: {name} used {what}, and was not refused locally: {error!r}")
             except TimeoutError:
                 self.report(f"41: {name} used {what}, and was not refused at once")
             else:
@@ -73,7 +73,7 @@ class TwoClustersWork(Work):
         theirs = await (await connect(self._elsewhere)).create(self.path, Texts)
         for texts in (mine, theirs):
             if found := await texts.get(KEY):
-                self.report(f"41: what {found} wrote by mistake is there")
+                self.report(f"41: a misdirected write of {found} was applied")
 
     @classmethod
     def judge(cls, history: History) -> Iterator[Check]:

@@ -148,7 +148,7 @@ class WorkersWork(Work):
                 self.note(LEFT, dead.item)
                 missing.discard(dead.item)
                 if dead.why and not dead.item.startswith(BAD):
-                    self.report(f"25: {dead.item} was set aside, and was not to blame: {dead.why}")
+                    self.report(f"25: {dead.item} was dead-lettered for a blameless error: {dead.why}")
         until = self.ground.now + CONCLUDE_SECONDS
         while True:
             found = [item for queue in queues if (item := await self._take(queue)) is not None]

@@ -94,10 +94,10 @@ def test_a_new_term_comes_with_a_vote_of_its_own() -> None:
     ("effect", "message"),
     [
         (Truncate(1), "5: a committed entry was truncated"),
-        (vote(term=3), "2: a vote left before it was durable"),
-        (Send("b", VoteRequest(term=3, last_index=1, last_term=1)), "2: a vote left before it was durable"),
+        (vote(term=3), "2: a vote was sent before it was durable"),
+        (Send("b", VoteRequest(term=3, last_index=1, last_term=1)), "2: a vote was sent before it was durable"),
         (answer(match=4), "7: acknowledged before the flush"),
-        (answer(term=3), "2: an answer left before its term was durable"),
+        (answer(term=3), "2: a response was sent before its term was durable"),
     ],
 )
 def test_what_must_not_be_done_or_said_is_stopped(effect: Send | Truncate, message: str) -> None:
@@ -118,7 +118,7 @@ def test_what_may_be_done_and_said_passes(effect: Send | Truncate) -> None:
 def test_a_member_without_a_vote_proposes_nothing() -> None:
     member = Member(term=2, voting=False)
     member.watch.check(member.raft, [])
-    with pytest.raises(InvariantError, match="passives propose"):
+    with pytest.raises(InvariantError, match="a learner proposed an entry"):
         member.watch.check(member.raft, [stored(1)])
     other = follower()
     other.watch.check(other.raft, [stored(4)])  # proposed as a leader, and stepped down in the same step
@@ -131,7 +131,7 @@ def test_a_candidate_that_votes_for_another_is_seen() -> None:
     candidate = Member(term=2)
     candidate.campaign()
     candidate.raft.vote = candidate.watch.vote = "b"
-    with pytest.raises(InvariantError, match="a candidate votes for itself"):
+    with pytest.raises(InvariantError, match="a candidate has not voted for itself"):
         candidate.watch.check(candidate.raft, [])
 
 
@@ -141,7 +141,7 @@ def test_a_candidate_that_votes_for_another_is_seen() -> None:
 def test_a_leader_that_follows_another_is_seen() -> None:
     member = ready()
     member.raft.leader = "b"
-    with pytest.raises(InvariantError, match="a leader knows itself"):
+    with pytest.raises(InvariantError, match="a leader names another member as the leader"):
         member.watch.check(member.raft, [])
 
 
@@ -205,7 +205,7 @@ def test_an_entry_of_an_earlier_term_that_is_committed_by_itself_is_seen() -> No
     member = Member(blocks_of(1, 1), term=2)
     member.lead()
     member.raft.commit_index = 2
-    with pytest.raises(InvariantError, match="5: a leader counts who holds its own entries alone"):
+    with pytest.raises(InvariantError, match="5: a leader committed an entry of an earlier term by counting"):
         member.watch.check(member.raft, [])
 
 
@@ -308,12 +308,12 @@ def test_a_list_that_the_log_does_not_hold_is_seen_and_so_is_one_that_is_not_in_
     watch, raft = MembershipWatch(ClusterWatch()), follower().raft
     watch.check(raft, [])
     raft.memberships.append(read_list(raft.log.last_index, list_of("ab")))  # another entry stands there
-    with pytest.raises(InvariantError, match="9: a list is in force that the log does not hold"):
+    with pytest.raises(InvariantError, match="9: the current configuration is not in the log"):
         watch.check(raft, [])
 
     watch, raft = MembershipWatch(ClusterWatch()), follower().raft
     held = replace(configure(raft, "ab"), kind=BlockKind.INITIALIZE, first_index=3, term=raft.log.term_at(3) or 0)
-    with pytest.raises(InvariantError, match="9: a list in the log is not in force"):
+    with pytest.raises(InvariantError, match="9: a newer configuration in the log is not in use"):
         watch.check(raft, [held])
 
 
@@ -326,5 +326,5 @@ def test_two_changes_at_a_time_are_seen_and_so_is_one_before_an_own_entry() -> N
 
     watch, member = MembershipWatch(ClusterWatch()), Member(blocks_of(1), term=1)
     member.lead()
-    with pytest.raises(InvariantError, match="9: a change before anything of the own term was committed"):
+    with pytest.raises(InvariantError, match="9: a membership change before a commit in the leader's term"):
         watch.check(member.raft, [configure(member.raft, "ab")])

@@ -242,7 +242,7 @@ def test_a_member_that_rises_at_the_beginning_of_the_block_would_be_noticed(monk
         return apply(executor, block)
 
     monkeypatch.setattr(LogExecutor, "apply", apply_early)
-    with pytest.raises(SimulationError, match="6: two members applied the same index unlike"):
+    with pytest.raises(SimulationError, match="6: two members had different outcomes at one index"):
         upgraded(busy_upgrade, releases=dict.fromkeys(ALL, OLD_BANK))
     assert early
 

@@ -41,7 +41,7 @@ def test_a_leader_that_lets_in_a_read_without_what_another_has_committed_is_foun
     watch.stepped(member("b", 8), [])
     watch.stepping([ReadRequested(token)])
 
-    with pytest.raises(InvariantError, match="11: a read was let in without"):
+    with pytest.raises(InvariantError, match="11: a read index is below"):
         watch.stepped(member("a", 7), [ReadReady([token], 7)])
 
 
@@ -61,5 +61,5 @@ def test_who_answers_by_a_lease_has_applied_all_that_another_leader_has() -> Non
 
     watch.at_once(member("a", is_leader=True), 7)
 
-    with pytest.raises(InvariantError, match="12: a read by lease"):
+    with pytest.raises(InvariantError, match="12: a lease read misses"):
         watch.at_once(member("a", is_leader=True), 6)

@@ -141,7 +141,7 @@ def test_it_tells_what_it_leaves_out_and_never_tries_the_same_again() -> None:
 
     shrink(LARGE, run=failing(fails), tell=told.append)
 
-    assert told[0] == "looking for less that fails like this: 25: gone"
+    assert told[0] == "looking for a smaller script with this failure: 25: gone"
     assert any("without pause" in line and "members 5" in line for line in told)
     assert len(set(runs)) == len(runs)
 
@@ -176,8 +176,8 @@ def test_hosts_that_are_gone_are_not_hit() -> None:
             "at 12.000 s, member a: InvariantError: 5: a leader lacks a committed entry 4",
         ),
         (
-            "seed 4: waited 60 s for a leader that all know: a: follower in term 5",
-            "seed 9: waited 60 s for a leader that all know: a is down",
+            "seed 4: waited 60 s for all members to agree on a leader: a: follower in term 5",
+            "seed 9: waited 60 s for all members to agree on a leader: a is down",
         ),
         (
             "at 4.2 s, member c: CorruptionError: c: no copy of the metadata is sound",
@@ -194,7 +194,7 @@ def test_problems_of_different_kinds_are_told_apart() -> None:
     problems = [
         "25: a token is gone",
         "15: appended twice: a",
-        "seed 4: waited 60 s for a leader that all know: a: 16: x",
+        "seed 4: waited 60 s for all members to agree on a leader: a: 16: x",
         "seed 4: waited 60 s for calls to be answered: a is down",
         "at 4.2 s, member c: CorruptionError: c",
         "at 4.2 s, member c: KeyError: 5",

@@ -29,7 +29,7 @@ def test_a_state_machine_that_answers_differently_on_each_member_is_found(monkey
     numbers = count()
     monkeypatch.setattr(workload.LedgerMachine, "_append", lambda *_: next(numbers))
 
-    assert "6: two members applied the same index unlike" in found()
+    assert "6: two members had different outcomes at one index" in found()
 
 
 @pytest.mark.long

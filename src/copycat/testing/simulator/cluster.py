@@ -242,7 +242,7 @@ class SimulatedCluster:
             silence = host.call(engine._now) - engine.session.keep_alive.confirmed_at
             check(
                 silence >= engine.session.keep_alive.timeout * EXPIRY_SHARE_MIN,
-                "18: a session was ended too early, in seconds of its client's clock",
+                "18: a session expired too early (client, seconds of silence, timeout)",
                 name,
                 silence,
                 engine.session.keep_alive.timeout,
@@ -358,7 +358,7 @@ class SimulatedCluster:
             leader = next(iter(names)) if len(names) == 1 else None
             return leader if leader in self.nodes and self.nodes[leader].is_up else None
 
-        return await self.until(known, seconds, "a leader that all know")
+        return await self.until(known, seconds, "all members to agree on a leader")
 
     async def level(self, seconds: float = LEADER_SECONDS) -> int:
         """Wait until all running members have applied the current log, and compare their states.
@@ -386,7 +386,7 @@ class SimulatedCluster:
                     self.invariants.compare_state(name, server.driver.executor)
             return max(set.intersection(*(passed.get(name, set()) for name in servers)), default=0)
 
-        return await self.until(met, seconds, "members that are level")
+        return await self.until(met, seconds, "all members to apply the same index")
 
     async def until(
         self, condition: Callable[[], R | None], seconds: float, what: str, *, every: float = POLL_SECONDS
@@ -715,7 +715,7 @@ def judge_ends_of_sessions(cluster: SimulatedCluster, name: str) -> None:
     def on_state(state: ClientState) -> None:
         engine = engine_of(client)
         if state is ClientState.EXPIRED and sessions[-1] not in cluster.invariants.ended:
-            cluster.problems.append(f"18: {name} says that session {sessions[-1]} has ended, and it lives")
+            cluster.problems.append(f"18: {name} says that session {sessions[-1]} has ended, but it is alive")
         elif state is not ClientState.EXPIRED and engine is not None and engine.session.id:
             sessions.append(engine.session.id)
 

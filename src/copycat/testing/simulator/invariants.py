@@ -114,7 +114,7 @@ class Invariants:
         digest = hash(disk.contents(path))
         known, first = self._snapshots.setdefault(snapshot.index, (digest, member))
         self.snapshots_compared += first != member
-        check(known == digest, "28: two members took unlike snapshots", snapshot.index, first, member)
+        check(known == digest, "28: two members took different snapshots", snapshot.index, first, member)
 
     def applied(self, member: str, executor: LogExecutor, block: CommittedBlock, outcomes: Sequence[Outcome]) -> None:
         """Check invariant 6: members that apply the same block produce the same outcomes."""
@@ -133,7 +133,7 @@ class Invariants:
         digest = hash((repr((int(block.kind), block.time, told, sessions)), block.body))
         is_first = index not in self._effects
         known, first = self._effects.setdefault(index, (digest, member))
-        check(known == digest, "6: two members applied the same index unlike", index, first, member, told)
+        check(known == digest, "6: two members had different outcomes at one index", index, first, member, told)
         if index in self._states or (is_first and len(self._effects) % COMPARE_EVERY == 0):
             self.compare_state(member, executor)
 
@@ -210,7 +210,7 @@ class MemberWatch(Observer):
         base = raft.log.base_index
         snapshot = raft.snapshot
         if base and (snapshot is None or snapshot.index < base):
-            raise broken("27: no snapshot stands for what was cut off the log", raft.member_id, base, snapshot)
+            raise broken("27: no snapshot covers the compacted part of the log", raft.member_id, base, snapshot)
         every.reads.stepped(raft, effects)
         every.word_of(raft.member_id).note(raft, effects)
         every.steps += 1
@@ -301,9 +301,9 @@ class Watch:
         else:
             self.match = {}
             if role.name == "passive" and any(type(effect) is Store for effect in effects):
-                raise broken("passives propose")
+                raise broken("a learner proposed an entry")
             if isinstance(role, Candidate) and not role.polling and vote != raft.member_id:
-                raise broken("a candidate votes for itself", vote)
+                raise broken("a candidate has not voted for itself", vote)
         for effect in effects:
             if isinstance(effect, Send):
                 self._check_message(raft, effect.message)
@@ -317,7 +317,7 @@ class Watch:
 
     def _check_leader(self, raft: Raft, role: Leader) -> None:
         if raft.leader != raft.member_id:
-            raise broken("a leader knows itself", raft.leader)
+            raise broken("a leader names another member as the leader", raft.leader)
         last_index, before, self.match = raft.log.last_index, self.match, {}
         for member, progress in role.members.items():
             match_index = self.match[member] = progress.match_index
@@ -329,7 +329,12 @@ class Watch:
                 raise broken("7: match beyond the log", member)
         if raft.commit_index > self.commit_index:
             term = raft.log.term_at(raft.commit_index)
-            check(term == raft.term, "5: a leader counts who holds its own entries alone", raft.commit_index, term)
+            check(
+                term == raft.term,
+                "5: a leader committed an entry of an earlier term by counting",
+                raft.commit_index,
+                term,
+            )
         if raft.commit_index > self.commit_index and not any(p.refilling for p in role.members.values()):
             voters = raft.membership.active
             holds = {member: progress.match_index for member, progress in role.members.items()}
@@ -342,9 +347,9 @@ class Watch:
             if message.accepted and message.match_index > raft.durable_index:
                 raise broken("7: acknowledged before the flush", message)
             if message.accepted and raft.persisted_term < message.term:
-                raise broken("2: an answer left before its term was durable", message)
+                raise broken("2: a response was sent before its term was durable", message)
         elif isinstance(message, (VoteRequest, VoteResponse)) and getattr(message, "granted", True):
-            check(raft.persisted_term >= message.term, "2: a vote left before it was durable", message)
+            check(raft.persisted_term >= message.term, "2: a vote was sent before it was durable", message)
 
 
 @dataclass(slots=True)
@@ -437,7 +442,7 @@ class MembershipWatch:
         if effect.kind == BlockKind.CONFIGURE and effect.term == raft.term:
             term = raft.log.term_at(raft.commit_index)
             check(
-                term == effect.term, "9: a change before anything of the own term was committed", raft.member_id, term
+                term == effect.term, "9: a membership change before a commit in the leader's term", raft.member_id, term
             )
             possible = {each.body for each in raft.memberships.possible(raft.commit_index)}
             check(len(possible) <= 2, "9: two changes of members at a time", raft.member_id, effect.first_index)
@@ -448,11 +453,11 @@ class MembershipWatch:
         log = raft.log
         index = membership.index
         if index > log.base_index and self.lists.get((index, log.term_at(index) or 0)) != membership.body:
-            raise broken("9: a list is in force that the log does not hold", raft.member_id)
+            raise broken("9: the current configuration is not in the log", raft.member_id)
         if self.places and self.places[-1][0] > index:
             for place, term in self.places[bisect_right(self.places, (index, NEVER)) :]:
                 is_held = log.base_index < place <= log.last_index and log.term_at(place) == term
-                check(not is_held, "9: a list in the log is not in force", raft.member_id, index, place)
+                check(not is_held, "9: a newer configuration in the log is not in use", raft.member_id, index, place)
 
 
 class ReadWatch:
@@ -490,7 +495,7 @@ class ReadWatch:
                     self.checked += 1
                     check(
                         effect.index >= committed,
-                        "11: a read was let in without what was committed before it",
+                        "11: a read index is below an entry that was committed earlier",
                         raft.member_id,
                         effect.index,
                         committed,
@@ -511,7 +516,7 @@ class ReadWatch:
         self.checked += 1
         check(
             applied_index >= self._led,
-            "12: a read by lease is answered without what another leader has applied",
+            "12: a lease read misses entries that another leader has applied",
             raft.member_id,
             applied_index,
             self._led,

@@ -296,8 +296,8 @@ class StepCount:
 
 def _refuse(what: str) -> NoReturn:
     raise VirtualLoopError(
-        f"{what} does not live in virtual time: give the program a SimulatedCluster's transport and disk, or keep this "
-        "part out of the simulation"
+        f"{what} is not available in virtual time: give the program a SimulatedCluster's transport and disk, or keep "
+        "this part out of the simulation"
     )
 
 

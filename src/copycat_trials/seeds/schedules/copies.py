@@ -44,7 +44,7 @@ async def _forget_a_term(scene: Scene) -> None:
     # Wait until the old leader can detect the loss. Otherwise only the partitioned member could, which is a documented
     # limitation; see docs/topics/durability.md.
     await cluster.until(
-        lambda: acknowledgements(_raft(scene, old))[back].match_index > copied, MORE_SECONDS, "it to acknowledge more"
+        lambda: acknowledgements(_raft(scene, old))[back].match_index > copied, MORE_SECONDS, "more acknowledgements"
     )
     mend = cluster.partition([old, OLD], [back, other, NEW])
     sleeps = scene.likely(0.8)

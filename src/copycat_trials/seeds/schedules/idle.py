@@ -99,7 +99,7 @@ async def _watch(cluster: SimulatedCluster, ends: list[float]) -> None:
                 return
             over = cluster.loop.now - ends[-left]
             if over > late:
-                raise SimulationError(f"24: what was to end {over:.1f} s ago is still there, {late:.1f} s are allowed")
+                raise SimulationError(f"24: a timer is {over:.1f} s overdue, and {late:.1f} s are allowed")
         await asyncio.sleep(LOOK_SECONDS)
 
 
@@ -138,14 +138,14 @@ async def end_masses(scene: Scene) -> None:
         while cluster.now < ends:
             sizes = [await each.size() for each in maps]
             if sizes[1:] not in ([0, 0], [0, MASS]):
-                raise SimulationError(f"47: a client sees a part of what ends at once: {sizes}")
+                raise SimulationError(f"47: a client sees an atomic removal half done: {sizes}")
             await asyncio.sleep(LOOK_SECONDS)
     finally:
         cluster.loop.step_count = None
     await cluster.run_on(USER, user.close())
     cluster.crash(USER)
     if any(sizes):
-        raise SimulationError(f"24: what was to end is still there: {sizes}")
+        raise SimulationError(f"24: entries that should have been removed remain: {sizes}")
     if count.most > STEPS_MAX:
         raise SimulationError(f"47: one turn of the leader took {count.most:,} steps, and {STEPS_MAX:,} are allowed")
 

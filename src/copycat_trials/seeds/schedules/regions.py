@@ -65,7 +65,7 @@ async def _cut_off(scene: Scene, region: list[str]) -> None:
     mend()
     await asyncio.sleep(CALM_SECONDS)
     if max(map(cluster.term, cluster.nodes)) != term:
-        raise SimulationError("34: a region that was cut off is back, and costs the leader its place")
+        raise SimulationError("34: the return of a partitioned region deposed the leader")
 
 
 REGIONS_APART = Schedule(
