@@ -413,7 +413,7 @@ def _forget(
 # -- membership changes and leadership transfers -----------------------------------------------------------------------
 
 MEMBERS_MAX = 5
-# Voters are added up to this size. A smaller cluster cannot spare any member, and this size only one.
+# A voter is added only if there are at most this many, because such a cluster can hardly spare a member.
 FEW_VOTERS = 3
 HAND_OVER_SECONDS = 1.0  # how long to watch for the election that a requested transfer causes
 LOOK_SECONDS = 0.0005

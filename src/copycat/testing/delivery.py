@@ -70,7 +70,7 @@ def check_delivery(history: History, *, settled: bool = True) -> list[str]:
 
 
 class _Topic:
-    """The messages and listeners of one topic."""
+    """Collects the messages and listeners of one topic from a history, and finds delivery violations."""
 
     def __init__(self) -> None:
         self._messages: dict[Hashable, _Message] = {}

@@ -1,10 +1,10 @@
-"""Knobs: the size bounds and step budgets that a seed may lower, as FoundationDB's simulator does.
+"""Size limits and step budgets that a seed may lower, called knobs as in FoundationDB's simulator.
 
-The product's bounds suit states of millions of entries, and a simulated state has dozens. With the defaults, no
-incremental work would ever take a second step. A seed therefore draws each bound between a tiny value and its default.
+Copycat's limits suit states with millions of entries, but a simulated state has only dozens. With the defaults, no
+incremental work would ever need a second step. A seed therefore draws each limit between a tiny value and its default.
 
-A knob sets module constants for the duration of one run. All members of a run share those modules, so they agree on the
-bounds that affect results.
+A knob overrides module constants for the duration of one run. All members of a run share those modules, so they agree
+on the limits that affect results.
 """
 
 from collections.abc import Iterable, Iterator
@@ -87,7 +87,7 @@ SKEW: Final = 4
 
 
 def draw_knobs(rng: Random) -> tuple[str, ...]:
-    """Draw the knobs of a seed, each as `name=value`."""
+    """Choose random knobs to lower, and return each as a `name=value` string."""
     share = rng.choice(SHARES)
     drawn = []
     for name, knob in KNOBS.items():

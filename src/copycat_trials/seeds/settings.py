@@ -154,7 +154,7 @@ class Settings:
 
     @classmethod
     def of_seed(cls, seed: int) -> "Settings":
-        """Draw all settings of a seed."""
+        """Return the random settings that `seed` determines."""
         drawn = cls.draw(Random(f"{seed}/settings")).with_upgrade(Random(f"{seed}/upgrade"))
         return drawn.with_more_work(seed).with_incremental_work(Random(f"{seed}/incremental"))
 

@@ -1,4 +1,4 @@
-"""Mass expiry: many queue items and map entries expire at one moment, while clients take the items behind them."""
+"""A workload in which many queue items and map entries expire at once, while clients take the items behind them."""
 
 import asyncio
 from collections import Counter

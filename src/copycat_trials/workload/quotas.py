@@ -92,7 +92,7 @@ BYTES_MAX = 6000
 BALLAST_BYTES = 1000
 VALUE_BYTES = 400
 SLOTS = 3
-"""The number of maps, each with one entry that all clients overwrite."""
+"""The number of maps in the byte quota workload. Each has one entry, which all clients overwrite."""
 
 USED_BYTES_MAX = BALLAST_BYTES + SLOTS * VALUE_BYTES + 500  # including the snapshot's overhead
 

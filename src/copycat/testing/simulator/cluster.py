@@ -725,7 +725,7 @@ def judge_ends_of_sessions(cluster: SimulatedCluster, name: str) -> None:
 
 def engine_of(client: CopycatClient) -> ClientEngine | None:
     """Return a client's ClientEngine, or None if the client is not open."""
-    engine: ClientEngine | None = client._client._engine  # type: ignore[attr-defined]  # as a test may look
+    engine: ClientEngine | None = client._client._engine  # type: ignore[attr-defined]  # tests may read private attributes
     return engine
 
 

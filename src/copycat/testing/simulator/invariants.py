@@ -359,7 +359,7 @@ class ClusterWatch:
     leaders: dict[int, str] = field(default_factory=dict)
     votes: dict[tuple[str, int], str] = field(default_factory=dict)
     committed: dict[int, tuple[int, int]] = field(default_factory=dict)  # end of a block -> (term, chain)
-    ends: list[int] = field(default_factory=list)  # the keys of `committed`, in order of discovery
+    ends: list[int] = field(default_factory=list)  # the keys of `committed`, in the order of discovery
     # The latest term with a leader, and how many of `committed_indices` were verified in that leader's log.
     looked_at: tuple[int, int] = (0, 0)
     # The commit index at which each member was last checked. The log below it can change only through a Truncate, which
