@@ -557,6 +557,7 @@ Shorter gaps are normal: after any server restart, a client needs a moment to fi
 """
 
 ANSWER_SECONDS = 2.0
+"""How long the client waits for the response to a ping, in addition to the round-trip time."""
 
 
 class Heartbeat:

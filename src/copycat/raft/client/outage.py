@@ -1,11 +1,11 @@
 """Decides when calls with a `FailFast` timeout fail.
 
-Such a call fails when an outage has lasted for `FailFast.patience` seconds. An outage is a period in which the cluster
-is unreachable, does not respond to pending requests, or refuses the command that all other calls are queued behind. All
+Such a call fails when an outage has lasted for its outage timeout. An outage is a period in which the cluster is
+unreachable, does not respond to pending requests, or refuses the command that all other calls are queued behind. All
 calls of a client measure from the start of the same outage, so a web request that makes many calls waits only once.
 
 A server that is merely busy does not count as unresponsive, as long as it sends the results of other calls, transfers
-the bytes of a large frame, or responds to the keep-alive that is sent halfway through the waiting time.
+the bytes of a large frame, or responds to the keep-alive that is sent halfway through the outage timeout.
 """
 
 from asyncio import Future
@@ -62,7 +62,7 @@ class OutageDetector:
         """Return when a fail-fast call should next be checked. A time that is not after `now` means that it must fail.
 
         Args:
-            patience: How many seconds of outage the call tolerates.
+            outage_timeout: How many seconds of outage the call tolerates.
             started_at: When the call started to wait.
         """
         self._waiting_since = min(self._waiting_since, began)
@@ -86,7 +86,7 @@ class OutageDetector:
                 if self._flow.goes_on(before):
                     self.hear(now)
                     return now + patience / 2
-        # If this process was paused, the probe was sent late. The server still gets half of `patience` to respond.
+        # If this process was paused, the probe was sent late. The server still gets half of the timeout to respond.
         return max(since + patience, self._probed_at + patience / 2)
 
     @property
