@@ -7,10 +7,10 @@ class FailFast(float):
     """A timeout that lets a call wait for a busy cluster, but fails it early during an outage.
 
     A client applies the rule in `copycat.raft.client.outage` to a command or query that has this timeout. To all other
-    code it is a plain number: the part of `outage_timeout` that remained when the call started.
+    code it is a plain number: the part of `patience` that remained when the call started.
 
     Attributes:
-        outage_timeout: The seconds after the start of an outage at which the call fails.
+        patience: The seconds after the start of an outage at which the call fails.
         limit: The seconds after which the call fails in any case. It may be infinite.
     """
 
@@ -21,7 +21,7 @@ class FailFast(float):
 
     @classmethod
     def of(cls, patience: float, limit: float, *, left: float | None = None) -> Self:
-        """Create a timeout with `left` seconds remaining, which defaults to the whole `outage_timeout`."""
+        """Create a timeout with `left` seconds remaining, which defaults to the whole `patience`."""
         timeout = cls(patience if left is None else left)
         timeout.patience = patience
         timeout.limit = limit

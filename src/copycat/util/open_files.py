@@ -476,7 +476,7 @@ def make_room(count: int) -> None:
 
 
 def descriptors_for_connections() -> float:
-    """Return how many descriptors this process can spare for accepted connections; infinity without a limit."""
+    """Return how many file descriptors this process may use for incoming connections, or infinity if unlimited."""
     openable, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if openable == resource.RLIM_INFINITY:
         return inf

@@ -92,7 +92,7 @@ class RoomChanged(Struct):
 
 
 class Applied(Struct):
-    """Every entry up to `index` has been applied."""
+    """The state machine has applied every log entry up to `index`."""
 
     index: int
 

@@ -339,7 +339,10 @@ class AccessMachine(StateMachine, name="copycat.access"):
         return caller.serial in self.revoked and caller.name in self.revoked_for(caller.serial)
 
     def revoked_for(self, serial: str) -> list[str]:
-        """Return the users for whom this serial number is revoked. Two authorities may issue the same number."""
+        """Return the users for whom this certificate serial number is revoked.
+
+        There can be several, because two certificate authorities may issue the same number.
+        """
         return [*self.revoked_earlier.get(serial, ()), self.revoked[serial]] if serial in self.revoked else []
 
     @property

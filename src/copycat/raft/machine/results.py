@@ -43,7 +43,7 @@ class ResultBudget:
         self.size_max = RESULT_BYTES_MAX
 
     def begin(self, count: int, are_queries: bool) -> None:
-        """Start counting for a batch of `count` operations."""
+        """Start tracking the result sizes of a batch of `count` operations."""
         self._are_queries = are_queries
         self._count = count
         self.small = RESULTS_BYTES_MAX // count
@@ -64,7 +64,7 @@ class ResultBudget:
             The result, or an `Oversized` if it is too large regardless of the batch's other results.
 
         Raises:
-            ResponseTooLargeError: If the batch has several queries, and their results do not fit in one response.
+            AnswerTooLargeError: If the batch has several queries, and their results do not fit in one response.
         """
         if len(result.message if result.__class__ is OperationFailure else result) <= self.small:
             return result

@@ -167,7 +167,7 @@ class Timers:
         return self._count
 
     def add(self, target: int, method: str, arguments: tuple[Any, ...], due: int, interval_ms: int) -> Timer:
-        """Schedule a call at `due`, then every `interval_ms` if not zero."""
+        """Create a timer that fires at log time `due`, and then every `interval_ms` unless that is zero."""
         self.sequence += 1
         return self.put(self.sequence, target, method, arguments, due, interval_ms)
 

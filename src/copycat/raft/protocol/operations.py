@@ -504,7 +504,7 @@ class Method:
         return len(arguments) if arguments.__class__ is tuple else 0
 
     def reader(self, codec: ValueCodec) -> Callable[[bytes], Any]:
-        """Return `decode_arguments` bound to `codec`, with a fast path if all parameters are simple scalars."""
+        """Return `read` bound to `codec`, with a fast path if all parameters are simple scalars."""
         kinds: Any = self.kinds
         read = partial(self.read, codec)
         return codec.row_decoder(tuple[kinds], read) if kinds and self._is_flat else read
