@@ -303,7 +303,7 @@ MEMBERS = "a=h:1,b=h:2"
         ("data/", {"transport": TcpTransport()}, "transport= is for connections to others: give id= and members=, or"),
         ("data/", {"tls": "a.pem"}, "tls= is for connections to others: give id= and members=, or"),
         ("data/", {"id": "a", "members": MEMBERS, "tls": "a.pem"}, r"a\.pem cannot be read for TLS: No such file"),
-        ("data/", {"id": "a", "members": MEMBERS, "tls_optional": True}, "what is optional is tls=: give it as well"),
+        ("data/", {"id": "a", "members": MEMBERS, "tls_optional": True}, "tls_optional requires tls=: give it as well"),
         ("copycat://h:1", {"tls_optional": True}, "tls_optional= is for a replica"),
         ("copycat://h:1?tls=a.pem", {"tls": "b.pem"}, "tls= is given, and the URL names another: leave one out"),
         (

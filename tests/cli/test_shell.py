@@ -172,7 +172,7 @@ async def test_what_cannot_be_done_says_what_can(cc: Copycat, run: Run) -> None:
         ("get", "users", "ann"): "'users' has no key ann",
         ("remove", "users", "ann"): "'users' has no key ann",
         ("remove", "users"): "copycat remove users KEY",
-        ("remove", "invoices"): "is a lock, of which nothing can be removed so",
+        ("remove", "invoices"): "is a lock, from which this command cannot remove anything",
         ("remove", "limit"): "'limit' has no value",
         ("get", "limit"): "'limit' has no value",
         ("get", "limit", "ann"): "is a value, which has no keys: copycat get limit",
@@ -182,7 +182,7 @@ async def test_what_cannot_be_done_says_what_can(cc: Copycat, run: Run) -> None:
         ("put", "users", "41"): "copycat put users KEY VALUE",
         ("put", "limit", "ann", "41"): "copycat put limit VALUE",
         ("put", "users", "ann", "null"): "copycat remove",
-        ("put", "users", "ann", '{"$uuid": "?"}'): "'$uuid' is followed by what it cannot be",
+        ("put", "users", "ann", '{"$uuid": "?"}'): "'$uuid' has an invalid value",
         ("watch", "limit"): "a map or a topic can be watched",
     }.items():
         status, out, error = await run(*arguments)

@@ -68,7 +68,7 @@ def test_what_editors_and_other_programs_make_of_a_file_is_the_same_export(data:
 
 def test_a_file_that_is_cut_off_anywhere_is_refused() -> None:
     for end in range(len(WHOLE.rstrip())):
-        why = "it was cut off$" if end >= len(FIRST) else "is empty$" if end == 0 else "this is no export"
+        why = "it was cut off$" if end >= len(FIRST) else "is empty$" if end == 0 else "this is not an export"
         with pytest.raises(DecodeError, match=rf"^state.jsonl, line \d+: .*{why}"):
             read(WHOLE[:end])
 
@@ -108,12 +108,12 @@ def test_a_missing_line_is_noticed(number: int) -> None:
         ('{"resource":"users","key":"cid"}', "an entry of a copycat.map has key and value, not key"),
         ('{"resource":"users","member":"cid"}', "an entry of a copycat.map has key and value, not member"),
         ('{"resource":"users"}', "has key and value, not nothing"),
-        ('{"resource":"users","key":"cid","value":null}', "null is no value"),
-        ('{"resource":"users","key":null,"value":1}', "None is no key"),
+        ('{"resource":"users","key":"cid","value":null}', "null is not a valid value"),
+        ('{"resource":"users","key":null,"value":1}', "None is not a valid key"),
         ('{"resource":"users","key":1.5,"value":1}', "cannot be a key"),
-        ('{"resource":"users","key":"cid","value":{"$date":"soon"}}', r"'\$date' is followed by what it cannot be"),
+        ('{"resource":"users","key":"cid","value":{"$date":"soon"}}', r"'\$date' has an invalid value"),
         ('{"resource":"users","key":"cid","value":{"$dict":[[1,2],[1,3]]}}', "a key is there twice"),
-        ('{"resource":"users","key":"cid","value":1,"ttl_ms":0}', "ttl_ms is from 1"),
+        ('{"resource":"users","key":"cid","value":1,"ttl_ms":0}', "ttl_ms must be from 1"),
         ('{"resource":"users","key":"cid","value":1,"ttl_ms":"1"}', "Expected `int"),
         ('{"resource":"users","key":"cid","value":1,"tll_ms":1}', "unknown field `tll_ms`"),
         ('{"resource":"users","key":"cid","value":1e999}', "out of range"),
@@ -123,14 +123,14 @@ def test_a_missing_line_is_noticed(number: int) -> None:
         ('{"resource":"users","key":"cid","value":"' + "x" * (1 << 20) + '"}', "the limit is 1048576"),
         ('{"resource":"users","key":"' + "x" * 4096 + '","value":1}', "the limit is 4096"),
         ('{"resource":"nobody","key":"cid","value":1}', "no line before this one says what type of resource 'nobody'"),
-        ('{"resource":"users","type":"copycat.set"}', "begins a second time"),
+        ('{"resource":"users","type":"copycat.set"}', "is declared twice"),
         ('{"resource":"lock","type":"copycat.lock"}', "locks hold nothing"),
         ('{"resource":"","type":"copycat.set"}', "must not be empty"),
-        ('{"resource":"more","type":"copycat.set","key":1}', "either the type of a resource or something"),
+        ('{"resource":"more","type":"copycat.set","key":1}', "or contain an entry, but not both"),
         ("[1]", "Expected `object`"),
         ("users", "malformed"),
         (FIRST, "missing required field|unknown field"),
-        (LINES[-1], "5 entries should stand before this; there are 3 with 3. If you added or removed lines, correct"),
+        (LINES[-1], "5 entries should precede this line; there are 3 with 3. If you added or removed lines, correct"),
     ],
 )
 def test_a_wrong_line_is_named(line: str, why: str) -> None:
@@ -142,7 +142,7 @@ def test_a_wrong_line_is_named(line: str, why: str) -> None:
     ("fields", "why"),
     [
         ('"key":"a"', "an entry of a copycat.etcd has key and value, not key"),
-        ('"key":"","value":"1"', "a key of etcd is not empty"),
+        ('"key":"","value":"1"', "an etcd key must not be empty"),
         ('"key":"a","value":"1","ttl_ms":5', "has neither ttl_ms nor delay_ms"),
         ('"key":"a","value":1', "1 is neither text nor marked"),
         ('"key":{"$bytes":"?"},"value":"1"', "neither text nor marked"),
@@ -190,7 +190,7 @@ def test_lines_in_any_order_are_an_export() -> None:
 
 
 def test_the_parts_of_one_state_stand_together() -> None:
-    with pytest.raises(DecodeError, match="line 12: the parts of 'bank' do not stand together"):
+    with pytest.raises(DecodeError, match="line 12: the parts of 'bank' are not on consecutive lines"):
         read("\n".join([*LINES[:10], LINES[2], LINES[9], LINES[10]]).encode())
 
 
@@ -198,9 +198,9 @@ def test_the_parts_of_one_state_stand_together() -> None:
     ("data", "why"),
     [
         (b"", "is empty"),
-        (b"{}\n", "this is no export"),
-        (b"\x00\x01", "this is no export"),
-        (b'{"name":"ann"}\n', "this is no export"),
+        (b"{}\n", "this is not an export"),
+        (b"\x00\x01", "this is not an export"),
+        (b'{"name":"ann"}\n', "this is not an export"),
         (WHOLE.replace(b'"format":1', b'"format":2'), "format 2, and this release reads 1"),
         (json.dumps(json.loads(FIRST), indent=2).encode(), "on a line of its own"),
         (WHOLE.decode().encode("latin-1"), "line 4: the line is not UTF-8"),

@@ -143,7 +143,7 @@ async def test_a_certificate_is_renewed_while_it_serves(
 
     before = shown()
     file.write_text("half of a")
-    await wait_until(lambda: "the certificate from before is used" in caplog.text)
+    await wait_until(lambda: "the previous certificate is used" in caplog.text)
     assert shown() == before
     file.write_bytes(new.read_bytes())
     await wait_until(lambda: shown() != before)

@@ -74,7 +74,7 @@ async def read_body(receive: Receive, limit: int = BODY_BYTES_MAX) -> bytes:
     while True:
         message = await receive()
         if message["type"] != "http.request":
-            raise HttpError(400, "the body has no end")
+            raise HttpError(400, "the client disconnected before sending the whole body")
         part = message.get("body", b"")
         size += len(part)
         if size > limit:

@@ -72,7 +72,7 @@ class CacheKind(ResourceKind):
         if asked.key is None:
             raise ResourceTypeError(f"{asked.path!r} is a cache: name the key, copycat put {asked.path} KEY VALUE")
         if not await handle.put(asked.key, asked.value, guard=asked.guard):
-            raise CopycatError(f"{asked.path!r} may not have as much as this value has")
+            raise CopycatError(f"{asked.path!r} has a size limit that is too small for this value")
         return told(f"{in_line(asked.key)}: {in_line(asked.value)}", key=asked.key, value=asked.value)
 
     async def delete(self, handle: DistributedCache[Any, Any], asked: Asked) -> Told:

@@ -59,7 +59,7 @@ class EtcdKind(ResourceKind):
     def read(self, *shown: Any) -> tuple[bytes, bytes]:
         key, value = map(read_bytes, shown)
         if not key:
-            raise DecodeError("a key of etcd is not empty")
+            raise DecodeError("an etcd key must not be empty")
         return key, value
 
     def write(self, handle: EtcdStore, item: Item) -> Future[Any]:

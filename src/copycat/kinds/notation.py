@@ -194,16 +194,16 @@ def _pack_marked(mark: str, body: Any) -> Any:
             return Ext(code, write(read(_text(body))))
         return _PACKERS[mark](body)
     except KeyError:
-        raise DecodeError(f"{mark!r} marks no type that this release knows") from None
+        raise DecodeError(f"{mark!r} is not a type tag that this release supports") from None
     except CopycatError:
         raise
     except (msgspec.MsgspecError, ValueError, TypeError, ArithmeticError) as error:
-        raise DecodeError(f"{mark!r} is followed by what it cannot be: {error}") from None
+        raise DecodeError(f"{mark!r} has an invalid value: {error}") from None
 
 
 def _text(body: Any) -> str:
     if body.__class__ is not str:
-        raise TypeError(f"text is due, not {body!r}")
+        raise TypeError(f"expected a string, not {body!r}")
     return str(body)
 
 
@@ -248,7 +248,7 @@ def _pack_registered(body: Any) -> Any:
 
 def _list(body: Any) -> list[Any]:
     if body.__class__ is not list:
-        raise TypeError(f"a list is due, not {body!r}")
+        raise TypeError(f"expected a list, not {body!r}")
     return list(body)
 
 
@@ -411,11 +411,11 @@ def _read_key(shown: Any) -> bytes:
     except CopycatError:
         raise
     except (msgspec.MsgspecError, ValueError, TypeError, OverflowError) as error:
-        raise DecodeError(f"{shown!r} stands for no key: {error}") from None
+        raise DecodeError(f"{shown!r} is not a valid key: {error}") from None
 
 
 def _no_key(shown: Any) -> DecodeError:
-    return DecodeError(f"{shown!r} is no key: it is text, an integer, true, false, or one of these, marked")
+    return DecodeError(f"{shown!r} is not a valid key: use a string, an integer, true, false, or a tagged value")
 
 
 def _read_tuple(members: Any) -> bytes:

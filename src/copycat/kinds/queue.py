@@ -98,7 +98,7 @@ class QueueKind(ResourceKind):
     async def put(self, handle: DistributedQueue[Any], asked: Asked) -> Told:
         if asked.guard is not None:
             raise ResourceTypeError(
-                f"{asked.path!r} is a queue, and putting into one rests on no lock: leave --guard out"
+                f"{asked.path!r} is a queue, which does not support guards for put: leave --guard out"
             )
         await handle.put(asked.value)
         return told(f"{in_line(asked.value)}: put", item=asked.value)

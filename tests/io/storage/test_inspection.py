@@ -216,7 +216,7 @@ def test_a_snapshot_that_has_rotted_costs_nothing_while_another_is_sound() -> No
 
     assert [(report.index, report.is_sound) for report in found.snapshots] == [(2, True), (3, False)]
     assert found.damages[0].path == newest.path
-    assert "the snapshot at index 2 serves" in found.damages[0].advice
+    assert "the snapshot at index 2 is used" in found.damages[0].advice
     assert (found.last_index, found.faulty_from) == (3, None)
 
 

@@ -194,7 +194,7 @@ def test_a_file_cut_anywhere_or_continued_is_damage() -> None:
     for end in range(len(data)):
         with pytest.raises(CorruptionError, match=f"{PATH} at byte"):
             read(data[:end])
-    with pytest.raises(CorruptionError, match="the end mark speaks of"):
+    with pytest.raises(CorruptionError, match="the end mark records"):
         read(data + b"\0")
 
 
@@ -207,17 +207,17 @@ def test_sound_chunks_in_another_order_missing_or_repeated_are_damage(
     frames = [struct.pack("<II", len(chunk), zlib.crc32(chunk)) + chunk for chunk in (b"one", b"two", b"six")]
     data = snapshot_bytes(HEADER, [b"one", b"two", b"six"])
     head, mark = len(HEADER.encode()), data[-END_BYTES:]
-    with pytest.raises(CorruptionError, match=r"the end mark speaks of|the digest of the whole snapshot differs"):
+    with pytest.raises(CorruptionError, match=r"the end mark records|the digest of the whole snapshot differs"):
         read(data[:head] + b"".join(change(frames)) + mark)
 
 
 def test_an_announced_length_asks_for_no_memory() -> None:
     head = HEADER.encode()
     for length in (CHUNK_BYTES_MAX + 1, 2**32 - 1, 5):
-        with pytest.raises(CorruptionError, match=f"a chunk of {length} bytes cannot be"):
+        with pytest.raises(CorruptionError, match=f"invalid chunk size of {length} bytes"):
             read(head + struct.pack("<II", length, 0) + b"four")
     for length in (PAYLOAD_BYTES_MAX + 1, 2**32 - 1, 200):
-        with pytest.raises(CorruptionError, match=f"a header of {length} bytes cannot be"):
+        with pytest.raises(CorruptionError, match=f"invalid header size of {length} bytes"):
             opened(struct.pack("<8sII", b"COPYCATS", 1, length) + bytes(100))
 
 

@@ -386,7 +386,7 @@ def test_bytes_from_another_place_are_refused_and_change_nothing() -> None:
     reception = snapshots.receive(9, 1, len(data))
     reception.write(0, data[:500])
     for offset in (0, 499, 501):
-        with pytest.raises(ProtocolError, match=f"from byte {offset} on, wanted was 500"):
+        with pytest.raises(ProtocolError, match=f"from byte {offset} on, but byte 500 was expected"):
             reception.write(offset, data[offset : offset + 10])
     reception.write(500, data[500:])
     reception.finish().verify()

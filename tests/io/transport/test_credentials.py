@@ -82,7 +82,7 @@ def test_a_file_that_cannot_be_read(certificates: Certificates, tmp_path: Path) 
     ):
         Credentials(tmp_path)
     (tmp_path / "a.pem").write_bytes(b"\xff\x00")
-    with pytest.raises(ConfigurationError, match="it is no text"):
+    with pytest.raises(ConfigurationError, match="it is not a text file"):
         Credentials(tmp_path / "a.pem")
 
 
@@ -154,7 +154,7 @@ def test_a_file_that_changed_is_taken_up_and_a_bad_one_told_of_once(
         credentials.look()
         (record,) = caplog.records
         assert words in record.getMessage()
-        assert record.getMessage().endswith("until that is mended, the certificate from before is used")
+        assert record.getMessage().endswith("until that is fixed, the previous certificate is used")
         caplog.clear()
     file.unlink()
     credentials.look()

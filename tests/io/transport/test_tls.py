@@ -475,7 +475,7 @@ def test_nothing_secret_is_logged(
             await transport.close()
 
     run(test())
-    assert "until that is mended, the certificate from before is used" in caplog.text
+    assert "until that is fixed, the previous certificate is used" in caplog.text
     assert "marker" not in caplog.text
     assert key not in caplog.text
 

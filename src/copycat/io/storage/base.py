@@ -269,7 +269,7 @@ class BaseLog:
             raise LogError(f"block {block.first_index} has term {block.term}, the log has reached {self.last_term}")
         if zlib.crc32(block.body, block.chain_before) != block.chain:
             # Recovery would treat this block as torn or corrupt, and an acknowledged block would be lost.
-            raise LogError(f"block {block.first_index} carries a chain that is not its body's")
+            raise LogError(f"block {block.first_index} has a checksum that does not match its body")
         record = encode_record(block, self.durable_index)
         self._place(block.first_index, record)
         self.pending_bytes += len(record)

@@ -392,12 +392,12 @@ ADVICE: Final = {
     errno.ENFILE: "this host cannot open more files: end some programs, or raise fs.file-max",
     errno.ENOMEM: "this host is short of memory: end some programs",
     errno.ENOBUFS: "this host is short of memory: end some programs",
-    errno.EACCES: "this user has no right to it: change the owner back",
-    errno.EPERM: "this user has no right to it: change the owner back",
-    errno.ENOENT: "it is not where it was: put it back",
-    errno.ENOTDIR: "it is not where it was: put it back",
-    errno.EBUSY: "something else uses it: end that",
-    errno.EAGAIN: "this host is short of something: end some programs",
+    errno.EACCES: "this user may not access it: change the owner back",
+    errno.EPERM: "this user may not access it: change the owner back",
+    errno.ENOENT: "it has been moved or deleted: put it back",
+    errno.ENOTDIR: "it has been moved or deleted: put it back",
+    errno.EBUSY: "another program is using it: stop that program",
+    errno.EAGAIN: "this host is short of resources: stop some programs",
     errno.EINTR: "it was interrupted",
 }
 """Advice for the operator, by errno, for each I/O error that is transient and does not indicate a disk failure."""

@@ -32,12 +32,12 @@ from copycat.io.storage.snapshots import DIVERGED_SUFFIX
 
 LOOKS_MAX = 5  # for a directory that is in use
 LEFTOVERS = {
-    ".torn": "the torn end that a start cut off a segment",
+    ".torn": "a torn write that recovery removed from the end of a segment",
     ".faulty": "a segment set aside, because it or one before it was damaged",
-    ".bad": "a snapshot that has rotted and was set aside",
+    ".bad": "a corrupt snapshot that was set aside",
     DIVERGED_SUFFIX: "this member's state when it was found not to be the others': look into this file by its name",
     ".tmp": "half written; the next start removes it",
-    ".received": "a snapshot that was not received to its end; the next start removes it",
+    ".received": "a partly received snapshot; the next start removes it",
 }
 _PLACE = re.compile(r"(?P<path>\S.*?) at byte (?P<offset>\d+): (?P<what>.*)", re.DOTALL)
 
@@ -167,7 +167,7 @@ def inspect_directory(disk: Disk, directory: str, *, in_use_by: str | None = Non
         if not looks or not found.damages:
             break
     if in_use_by is not None:
-        found.notes.insert(0, f"in use by {in_use_by}: what is being written may look as if it were cut short")
+        found.notes.insert(0, f"in use by {in_use_by}: files that are being written may appear truncated")
     return found
 
 
@@ -261,7 +261,7 @@ def _look_at_metadata(disk: Disk, directory: str, found: Inspection) -> None:
                     offset=0,
                     what="this copy of the metadata is damaged",
                     advice=(
-                        "nothing to do: the other copy serves, and the next start writes both"
+                        "nothing to do: the other copy is used, and the next start rewrites both"
                         if sound
                         else "the member's vote is forgotten and it cannot start: a member of several is removed and "
                         "joins again under a new id with an empty directory; of a single one, bring what its log holds "
@@ -388,7 +388,7 @@ def _look_at_end(disk: Disk, report: SegmentReport, found: Inspection, problems:
         report.state = "damaged"
         try:
             verify_record(data, report.end, BODY_BYTES_MAX)
-            problems[report.path] = f"what lies here does not follow index {report.last_index}"
+            problems[report.path] = f"the record here does not follow index {report.last_index}"
         except RecordError as error:
             problems[report.path] = str(error).partition(": ")[2]
         found.lost_to = watermark
@@ -477,7 +477,7 @@ def _advise(base: LogBase, problems: dict[str, str], why: str, found: Inspection
         if report.path not in problems:
             continue
         if found.faulty_from is None:
-            advice = f"nothing to do: the snapshot at index {base.index} holds what it held; a start sets it aside"
+            advice = f"nothing to do: the snapshot at index {base.index} covers it; a start sets this file aside"
         else:
             advice = _advice_for_fault(found)
         found.damages.append(Damage(path=report.path, offset=report.end, what=problems[report.path], advice=advice))
@@ -495,9 +495,9 @@ def _advise(base: LogBase, problems: dict[str, str], why: str, found: Inspection
 def _advice_for_snapshot(found: Inspection) -> str:
     newest = found.newest
     if newest is not None:
-        return f"nothing to do: the snapshot at index {newest.header.index} serves; a start sets this one aside"
+        return f"nothing to do: the snapshot at index {newest.header.index} is used; a start sets this file aside"
     if any(report.first_index == 1 and report.state != "hidden" for report in found.segments):
-        return "nothing to do while the log is sound: it reaches back to index 1 and serves alone"
+        return "nothing to do while the log is intact: it starts at index 1, so no snapshot is needed"
     return (
         "no snapshot is sound, and the log does not reach back to index 1: start the member, and its leader gives it "
         "one; it does not vote before. A single member needs a backup (`copycat restore`)"
@@ -511,4 +511,4 @@ def _advice_for_fault(found: Inspection) -> str:
             f"{lost}, and there is no other copy: restore a backup (`copycat restore`), or bring what comes before "
             "into one with `copycat repair`"
         )
-    return f"{lost}: start the member, and its leader refills it; it does not vote before"
+    return f"{lost}: start the member, and its leader resends them; it does not vote until then"

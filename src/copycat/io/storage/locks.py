@@ -187,7 +187,7 @@ class Place:
             raise _not_for(self.path, group, "only their owners may remove files there. Choose a directory in it")
         if there.st_gid != group or there.st_mode & stat.S_IRWXG != stat.S_IRWXG:
             if os.geteuid() not in (0, there.st_uid):
-                raise _not_for(self.path, group, f"it belongs to user {there.st_uid}. Open it so as that user first")
+                raise _not_for(self.path, group, f"it belongs to user {there.st_uid}. That user must share it first")
             wanted.give(self.descriptor)
         _mark(self.descriptor, wanted)
         _give_all(self.descriptor, wanted, OWN_NAMES.fullmatch)

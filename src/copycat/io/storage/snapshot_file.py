@@ -118,7 +118,7 @@ class SnapshotFile:
                 if length == 0:
                     break
                 if length > min(CHUNK_BYTES_MAX, size - offset - _CHUNK.size):
-                    raise CorruptionError(f"{self.path} at byte {offset}: a chunk of {length} bytes cannot be")
+                    raise CorruptionError(f"{self.path} at byte {offset}: invalid chunk size of {length} bytes")
                 chunk = _read(file, self.path, offset + _CHUNK.size, length)
                 if len(chunk) < length or zlib.crc32(chunk) != checksum:
                     raise CorruptionError(f"{self.path} at byte {offset}: the checksum of chunk {count} differs")
@@ -172,7 +172,7 @@ class SnapshotFile:
         _, said_count, said_size = _END.unpack_from(mark)
         if (said_count, said_size) != (count, size) or offset + END_BYTES != size:
             raise CorruptionError(
-                f"{self.path} at byte {offset}: the end mark speaks of {said_count} chunks in {said_size} bytes; there "
+                f"{self.path} at byte {offset}: the end mark records {said_count} chunks in {said_size} bytes; there "
                 f"are {count} in {size}"
             )
         if digest.digest() != mark[_END.size :]:
@@ -283,7 +283,7 @@ def _read_header(file: File, path: str, size: int) -> bytes:
         raise CorruptionError(f"{path} at byte 0: this is not a snapshot")
     rest_bytes = payload_bytes + _CHECKSUM.size
     if payload_bytes > PAYLOAD_BYTES_MAX or rest_bytes > size - len(head):
-        raise CorruptionError(f"{path} at byte 0: a header of {payload_bytes} bytes cannot be")
+        raise CorruptionError(f"{path} at byte 0: invalid header size of {payload_bytes} bytes")
     header = head + _read(file, path, len(head), rest_bytes)
     checked = len(head) + payload_bytes
     if len(header) < checked + _CHECKSUM.size:

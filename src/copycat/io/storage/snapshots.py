@@ -178,7 +178,7 @@ class Snapshots:
         if free < size + self._spare_bytes:
             raise OSError(
                 errno.ENOSPC,
-                f"a snapshot finds no room for {size} bytes more: {free} are free on the disk, of which it spares "
+                f"no room for {size} more bytes of a snapshot: {free} are free on the disk, and the log reserves "
                 f"{self._spare_bytes}",
                 self.directory,
             )
@@ -435,7 +435,7 @@ class IncomingFile(_Unfinished):
         """
         self._require_going()
         if offset != self.offset:
-            raise ProtocolError(f"a peer sent a snapshot from byte {offset} on, wanted was {self.offset}")
+            raise ProtocolError(f"a peer sent a snapshot from byte {offset} on, but byte {self.offset} was expected")
         with self._or_nothing():
             if len(data) > self.size - offset:
                 raise ProtocolError(f"a peer sent more of a snapshot than the {self.size} bytes it announced")
@@ -478,7 +478,7 @@ class Aside:
     def append(self, data: bytes) -> None:
         self._require_room(len(data))
         if self._file is None:
-            check(self.size == 0, "a file aside is written once", self.path)
+            check(self.size == 0, "a partial file is written only once", self.path)
             if self._disk.exists(self.path):
                 self._disk.remove(self.path)
             self._file = self._disk.open(self.path, create=True)
@@ -490,7 +490,7 @@ class Aside:
 
     def finish(self) -> None:
         """Sync and close the file."""
-        check(self._file is not None, "a file aside has something to be finished", self.path)
+        check(self._file is not None, "a partial file is written before it is finished", self.path)
         if self._file is not None:
             self._file.sync()
             self._close()
@@ -551,7 +551,7 @@ class BackupFile:
         file = open_snapshot(self._disk, self._aside.path)
         file.verify()
         if file.header.index != index:
-            raise CorruptionError(f"{self._aside.path}: index {file.header.index} came, index {index} was announced")
+            raise CorruptionError(f"{self._aside.path}: received index {file.header.index}, but expected {index}")
         self._require_free()
         self._disk.rename(self._aside.path, self.path)
         self._disk.sync_directory(self._directory)

@@ -177,7 +177,7 @@ class TcpTransport(GroupedTransport, Buildable):
         if tls is not None and (ssl_context is not None or server_ssl_context is not None):
             raise ConfigurationError("tls= is for both directions: leave out ssl_context= and server_ssl_context=")
         if tls_optional and tls is None:
-            raise ConfigurationError("what is optional is tls=: give it as well", option="tls")
+            raise ConfigurationError("tls_optional requires tls=: give it as well", option="tls")
         self._credentials = Credentials(tls) if tls is not None else None
         self._is_tls_optional = tls_optional
         self._ssl_context = ssl_context

@@ -94,7 +94,7 @@ class RenewedFiles(Generic[T]):
         try:
             self.newest = self._read(self.path, self.newest)
         except ConfigurationError as error:
-            log.warning("%s; until that is mended, the certificate from before is used", error)
+            log.warning("%s; until that is fixed, the previous certificate is used", error)
             return False
         return True
 
@@ -123,7 +123,7 @@ def explained(path: Path, wanted: str) -> Iterator[None]:
     except ssl.SSLError as error:
         raise ConfigurationError(f"{path} cannot be used for TLS: {_what_is_wrong(error, wanted)}") from error
     except (OSError, UnicodeDecodeError) as error:
-        reason = error.strerror if isinstance(error, OSError) and error.strerror else "it is no text"
+        reason = error.strerror if isinstance(error, OSError) and error.strerror else "it is not a text file"
         raise ConfigurationError(
             f"{path} cannot be read for TLS: {reason}; copycat certificates makes such files"
         ) from error
@@ -652,7 +652,7 @@ class DialledTls(TlsLayer):
     def _secured(self) -> None:
         principal = self._above.principal
         if self._is_named and (principal is None or principal.role is not Role.MEMBER):
-            shown = f"the certificate of {principal}" if principal is not None else "one without a name of Copycat's"
+            shown = f"the certificate of {principal}" if principal is not None else "one without a Copycat name"
             self._give_up(
                 AuthenticationError(f"{NOT_ALLOWED}the server has to show a member's certificate, not {shown}")
             )
