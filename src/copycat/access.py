@@ -204,7 +204,7 @@ class Access:
         numbers = (entries, size_bytes, sessions, commands)
         for number in numbers:
             if number is not None and (type(number) is not int or number < 1):
-                raise ConfigurationError(f"the numbers of a quota are whole, and from 1 on, not {number!r:.50}")
+                raise ConfigurationError(f"the limits of a quota must be positive integers, not {number!r:.50}")
         kind, name = (OF_PATH, path) if user is None else (OF_USER, user)
         checked_quota(kind, name, tuple(each or 0 for each in numbers))
         await self._do(Act.QUOTA, kind, str(name), *(each or 0 for each in numbers))

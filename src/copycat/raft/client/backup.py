@@ -164,7 +164,7 @@ class _Fetcher(Struct):
         tried = "; ".join(f"{address}: {reason}" for address, reason in self.tried.items())
         advice = f"Run: copycat status {','.join(self.addresses)}"
         if beginnings:
-            return ConnectError(f"the backup began {beginnings} times and was cut off. {tried}. {advice}")
+            return ConnectError(f"the backup was interrupted {beginnings} times. {tried}. {advice}")
         if self.members:
             return NoLeaderError(f"no leader gave a backup within {self.timeout:g} s. {tried}. {advice}")
         return ConnectError(f"no server answered within {self.timeout:g} s. {tried}. {advice}", tried=self.tried)
@@ -225,7 +225,7 @@ class _Fetcher(Struct):
             raise _LostError(f"{member} knows of no leader")
         if leader != member:
             self.leader = self.members.get(leader, notice.members.get(leader) or None)
-            raise _LostError(f"{member} does not lead, but {leader}")
+            raise _LostError(f"{member} is not the leader; {leader} is")
         return notice.term
 
     async def _transfer(
@@ -260,7 +260,7 @@ class _Fetcher(Struct):
                 _, _, begins = unpack(HEADER_BACKUP_PIECE, frame)
                 data = frame[HEADER_BACKUP_PIECE.size :]
                 if begins != offset or len(data) != length:
-                    raise ProtocolError(f"{len(data)} bytes from {begins} on came, {length} from {offset} on were due")
+                    raise ProtocolError(f"got {len(data)} bytes at offset {begins}, but {length} at {offset} were due")
                 return data
 
 

@@ -192,7 +192,7 @@ def batch_bytes_max(transport: object) -> int:
 def join_operations(operations: list[bytes]) -> bytes:
     """Join individually encoded operations, at most `BATCH_COUNT_MAX` of them, into the payload of a batch."""
     count = len(operations)
-    check(0 < count <= BATCH_COUNT_MAX, "a batch holds one operation at least, and BATCH_COUNT_MAX at most", count)
+    check(0 < count <= BATCH_COUNT_MAX, "a batch has between 1 and BATCH_COUNT_MAX operations", count)
     return join_array(operations)
 
 

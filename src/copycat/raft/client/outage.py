@@ -100,7 +100,7 @@ class OutageDetector:
     def cause(self, now: float) -> str:
         """Return a human-readable explanation of why a fail-fast call failed."""
         if self._is_refusing:
-            return f"an earlier command waits for room: {self._session.obstacle}"
+            return f"an earlier command is waiting for free space: {self._session.obstacle}"
         state = self._connector.describe()
         silent_since = self._silent_since
         if self._session.is_bound and silent_since < now:

@@ -93,7 +93,7 @@ STAMP_SECONDS = 2e-6
 # A session with a shorter timeout never defers a keep-alive.
 PATIENT_SECONDS = 1.0
 
-UNKNOWN_SESSION = "the servers do not know it: it expired while they did not hear this client, or is another user's"
+UNKNOWN_SESSION = "the servers do not know it: it expired while this client was unreachable, or is another user's"
 
 RETRY_SECONDS_MIN, RETRY_SECONDS_MAX = 0.01, 0.5  # a busy server catches up within a few fsyncs
 

@@ -184,7 +184,7 @@ class StaleClient(RaftClient):
         """Start a task that sends all queries that were submitted in this event-loop iteration."""
         waiting, self._waiting = self._waiting, []
         if self._reads.is_closed:
-            _fail([future for _, future in waiting], ClosedError("the client was closed before it had asked"))
+            _fail([future for _, future in waiting], ClosedError("the client was closed before the query was sent"))
         else:
             self._reads.start(self._ask_all(waiting))
 
@@ -205,7 +205,7 @@ class StaleClient(RaftClient):
         try:
             _, answer = await read_stale(self._dialler, self._address, operations, max(left, 0.0))
             if answer.index < self.seen.index:
-                raise ConnectError(f"{self.source} was started again meanwhile, and has less now: read again")
+                raise ConnectError(f"{self.source} has restarted, and its state is now older: read again")
         except CopycatError as error:
             _fail(futures, error)
             return
