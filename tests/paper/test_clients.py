@@ -1,6 +1,6 @@
-"""What clients are promised, as chapter 6 of the dissertation has it: sessions, and reads without the log.
+"""Tests of client sessions and of reads that bypass the log, following chapter 6 of the Raft dissertation.
 
-One test a rule, in the paper's words. The finer points are in tests/raft; tests/paper/README.md lists all.
+Each test covers one rule of the dissertation. Details are tested in tests/raft. tests/paper/README.md lists all rules.
 """
 
 import pytest

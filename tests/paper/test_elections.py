@@ -1,6 +1,7 @@
-"""Terms, elections and votes as the dissertation has them: §3.3, §3.4, §3.8, §3.9, §4, §9.6.
+"""Tests of terms, elections and votes, following the Raft dissertation: §3.3, §3.4, §3.8, §3.9, §4, §9.6.
 
-One test a rule, in the paper's words. The finer points are in tests/raft/core; tests/paper/README.md lists all.
+Each test covers one rule of the dissertation. Details are tested in tests/raft/core. tests/paper/README.md lists all
+rules.
 """
 
 import pytest

@@ -1,6 +1,7 @@
-"""Replication and what may be committed, as the dissertation has it: §3.5 to §3.8, §10.2.
+"""Tests of log replication and the commit rules, following the Raft dissertation: §3.5 to §3.8, §10.2.
 
-One test a rule, in the paper's words. The finer points are in tests/raft/core; tests/paper/README.md lists all.
+Each test covers one rule of the dissertation. Details are tested in tests/raft/core. tests/paper/README.md lists all
+rules.
 """
 
 import pytest

@@ -1,6 +1,6 @@
-"""Changes of members and of the leader, as the dissertation has them: §3.10, §4.
+"""Tests of membership changes and leadership transfer, following the Raft dissertation: §3.10, §4.
 
-One test a rule, in the paper's words. The finer points are in the scenarios member_*.txt and transfer*.txt.
+Each test covers one rule of the dissertation. Details are tested by the scenarios member_*.txt and transfer*.txt.
 """
 
 import pytest

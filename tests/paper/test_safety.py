@@ -1,7 +1,7 @@
-"""The five properties of Figure 3.2 that Raft guarantees at all times, looked at through a cluster in trouble.
+"""Tests of Raft's five safety properties (Figure 3.2 of the dissertation) in a cluster with injected faults.
 
-The invariants hold them too, after every step of every test of the core; here they are said in the paper's words and
-checked from outside.
+The invariant checks also verify these properties after every step of every test of the core. These tests state them in
+the dissertation's terms and check them from outside.
 """
 
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""The page that says which test shows which section is what the tests say."""
+"""Tests that tests/paper/README.md, which maps sections of the dissertation to tests, is up to date."""
 
 from tools.generate.paper_table import PAGE, SECTIONS, marked, page, scenarios
 

@@ -1,6 +1,7 @@
-"""Scripts of the core that read as documentation: a command, `----`, and everything it led to.
+"""Tests that run the scenario scripts of the Raft core, which also serve as documentation.
 
-`pytest tests/scenarios --rewrite` writes what happens. Commit only what you understand.
+Each step of a script is a command, a line `----`, and the expected output. `pytest tests/scenarios --rewrite` replaces
+the expected output with the actual output. Commit only changes that you understand.
 """
 
 import re

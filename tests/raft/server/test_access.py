@@ -1,4 +1,4 @@
-"""Users at a running cluster: who they are, what is theirs, and what happens when something is taken from them.
+"""Tests of access control in a running cluster: user identity, session ownership and revocation.
 
 Source: protocol §5.10.
 """

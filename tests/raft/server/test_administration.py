@@ -1,4 +1,4 @@
-"""What an administrator cannot mean is not taken for what looks alike."""
+"""Tests that admin commands with a probable mistake, such as a wildcard path or the wrong user, are refused."""
 
 import pytest
 

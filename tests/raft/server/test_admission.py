@@ -1,4 +1,7 @@
-"""What a leader lets into the log: protocol §5.1 to §5.4."""
+"""Tests of which client requests the leader admits to the log.
+
+Source: protocol §5.1 to §5.4.
+"""
 
 import random
 from collections.abc import Callable

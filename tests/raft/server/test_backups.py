@@ -1,4 +1,9 @@
-"""Backups: consistent at one index, of everything acknowledged before, or none at all. Protocol §8.7."""
+"""Tests of taking and downloading backups.
+
+A backup is consistent at one index and contains every write acknowledged before it. A failed backup leaves no file.
+
+Source: protocol §8.7.
+"""
 
 import asyncio
 import random

@@ -1,4 +1,4 @@
-"""Members are who their certificates say they are, whoever dials, and whatever they say later."""
+"""Tests that a member's id must match its certificate, whichever side connects and whatever id it claims later."""
 
 import asyncio
 from collections.abc import AsyncIterator

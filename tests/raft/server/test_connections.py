@@ -1,4 +1,4 @@
-"""Connections between members, and to clients."""
+"""Tests of connections between members, and from members to clients."""
 
 import asyncio
 import random

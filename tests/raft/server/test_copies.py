@@ -1,4 +1,7 @@
-"""A member whose directory was put back from a copy, or that is started twice: protocol §2.8."""
+"""Tests of a member whose data directory was rolled back to an older copy, or that runs in two processes.
+
+Source: protocol §2.8.
+"""
 
 import logging
 import shutil

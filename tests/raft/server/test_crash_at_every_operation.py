@@ -1,8 +1,9 @@
-"""A member's whole way to its disk, stopped at each operation in turn: what it could acknowledge before is there after.
+"""Tests that a member retains everything that it could have acknowledged after a crash at any disk operation.
 
-The way: a new directory, its identity, the cluster that forms, votes, blocks in more segments than one, a conflict that
-replaces the end of the log, more blocks. The machine stops before the n-th operation, for every n; what was not synced
-survives in part; and the next start is stopped as well, somewhere, before one that is left in peace.
+The workload creates a directory, stores the member's identity, forms a cluster, votes, appends blocks across several
+segments, replaces the end of the log after a conflict, and appends more blocks. For every n, the machine loses power
+before the n-th operation, and only part of the unsynced data survives. The next start also crashes at a random point.
+The third start runs undisturbed.
 """
 
 import random

@@ -1,4 +1,7 @@
-"""A leader that stood still, and is cut off: until it notices, it says nothing that a later leader may know better."""
+"""Tests of a leader that was paused and partitioned, and has not yet noticed that it was replaced.
+
+Such a leader must send no response that a later leader could contradict.
+"""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""A member that starts with a large state reads it on a thread: the loop of the program runs meanwhile."""
+"""Tests that a starting member loads a large state on a thread, so that the program's event loop keeps running."""
 
 import asyncio
 import threading

@@ -1,4 +1,4 @@
-"""The disk of one member: when its log is flushed, and what a leader takes when there is little room."""
+"""Tests of how a member flushes its log, and of which requests a leader accepts when disk space is low."""
 
 import asyncio
 from collections.abc import Callable

@@ -1,4 +1,7 @@
-"""What a turn of the loop is spent on, and in which order: when one command is under way, that is what it takes."""
+"""Tests of the work that the driver does in each event-loop iteration, and of its order.
+
+With a single command in flight, this work determines the command's latency.
+"""
 
 from collections.abc import Sequence
 from typing import Any

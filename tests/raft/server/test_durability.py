@@ -1,4 +1,7 @@
-"""What an acknowledgement waits for; what a disk that stalls, fails, fills up or loses power may do: protocol §1.5."""
+"""Tests of when writes are acknowledged, and of disks that stall, fail, fill up or lose power.
+
+Source: protocol §1.5.
+"""
 
 import asyncio
 import errno

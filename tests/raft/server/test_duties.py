@@ -1,4 +1,4 @@
-"""A leader without other members sleeps while nothing is due, and is late for nothing."""
+"""Tests that the leader of a single-member cluster sleeps while idle, but runs timers and expires sessions on time."""
 
 import asyncio
 

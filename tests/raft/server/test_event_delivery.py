@@ -1,4 +1,4 @@
-"""EventDelivery: what a server sends down which connection, from the queues it shares with all others."""
+"""Tests of how a server delivers events from the replicated queues to its connections, and batches keep-alives."""
 
 import asyncio
 from typing import Any

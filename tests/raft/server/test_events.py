@@ -1,4 +1,4 @@
-"""Events reach every session once, in order, and before the answers that follow them, whatever happens meanwhile."""
+"""Tests that events reach each session exactly once, in order and before later responses, despite faults."""
 
 import asyncio
 import random

@@ -1,4 +1,6 @@
-"""No query, backup or administrative command halts a member: its client would go on to halt each next leader.
+"""Tests that no query, backup or admin command can halt a member.
+
+Otherwise the client's retries would halt each new leader in turn.
 
 Source: protocol §5.7; docs/how-to/runbooks.md.
 """

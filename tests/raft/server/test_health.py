@@ -1,4 +1,7 @@
-"""A member looks after itself: each problem, provoked in virtual time, begins and ends once for whoever asks."""
+"""Tests of a member's health checks.
+
+Each problem is triggered in virtual time. Its start and its end must each be reported once.
+"""
 
 import asyncio
 import logging

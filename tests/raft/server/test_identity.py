@@ -1,4 +1,7 @@
-"""Forming a cluster by incarnations: protocol §2."""
+"""Tests of cluster formation from the members' incarnations, and of changes of member addresses.
+
+Source: protocol §2.
+"""
 
 from collections.abc import Sequence
 from functools import partial

@@ -1,6 +1,6 @@
-"""What a client or a member may say that makes no sense, once it has been let in: it costs the connection it came on.
+"""Tests that a malformed frame from a connected client or member closes only the connection on which it arrived.
 
-Strangers who do not even get in are the transport's business; processes meet them in tests/process.
+The transport handles callers that never complete a handshake. tests/process tests those against real processes.
 """
 
 import zlib

@@ -1,4 +1,4 @@
-"""Snapshots and comparisons of a large state: taken in many turns, of one moment."""
+"""Tests that snapshots and comparisons of a large state span many event-loop iterations, yet reflect one instant."""
 
 import asyncio
 from collections import Counter

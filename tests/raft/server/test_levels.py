@@ -1,4 +1,7 @@
-"""Members that know different levels: who holds whom back, and who is refused. Protocol §7.3."""
+"""Tests of members with different feature levels: when the cluster's level rises, and which members are refused.
+
+Source: protocol §7.3.
+"""
 
 from types import SimpleNamespace
 from typing import Any

@@ -1,4 +1,4 @@
-"""Members that have lost what they had acknowledged, each as it may happen: the others know, whoever it was.
+"""Tests that the other members detect when any member has lost acknowledged data, in each way that it can happen.
 
 Source: protocol §2.3, §2.8; docs/topics/durability.md.
 """

@@ -1,4 +1,7 @@
-"""Members that join, are given a vote, lose it, leave; and leaders that let others lead. Protocol §8.1."""
+"""Tests of adding, promoting, demoting and removing members, and of leadership transfer.
+
+Source: protocol §8.1.
+"""
 
 import asyncio
 import random

@@ -1,4 +1,7 @@
-"""Memory that runs short: beyond the limit a leader takes only commands that free some. Protocol §5.3."""
+"""Tests of the memory limit, above which a leader accepts only commands that free memory.
+
+Source: protocol §5.3.
+"""
 
 import asyncio
 import subprocess

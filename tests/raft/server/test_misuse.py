@@ -1,4 +1,4 @@
-"""What a server refuses at once or says plainly, and what becomes of a member that cannot go on."""
+"""Tests of the errors that a misused server raises, and of how a member halts after a fatal error."""
 
 import errno
 import io

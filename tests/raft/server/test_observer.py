@@ -1,4 +1,4 @@
-"""Who is given to a server as its observer sees every step, before anything comes of it."""
+"""Tests that a server's observer sees every step before the step takes effect."""
 
 from collections.abc import Sequence
 

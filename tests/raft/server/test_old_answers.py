@@ -1,4 +1,4 @@
-"""A SERIALIZABLE answer may be old, and never older than protocol §3.6 says: whoever leads without knowing better."""
+"""Tests that SERIALIZABLE reads stay within the staleness bound of protocol §3.6, even at a deposed leader."""
 
 import asyncio
 from bisect import bisect_right

@@ -1,7 +1,9 @@
-"""A client's commands take effect in the order of its calls, once each, whatever happens meanwhile: protocol §5.
+"""Tests that a client's commands take effect exactly once and in call order, despite faults.
 
-The probe: puts to one key, none of them awaited, each telling which value it replaced. Put number i must have replaced
-value i - 1; one that was lost, repeated or overtaken breaks the chain.
+The tests send puts to one key without awaiting them. Each put returns the value that it replaced, so put number i must
+return i - 1. A lost, repeated or reordered put breaks this chain.
+
+Source: protocol §5.
 """
 
 import asyncio

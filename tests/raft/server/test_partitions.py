@@ -1,4 +1,7 @@
-"""How many members may be missing, and what a cut network may do and not do: protocol §3."""
+"""Tests of availability and safety when members fail or the network is partitioned.
+
+Source: protocol §3.
+"""
 
 import pytest
 

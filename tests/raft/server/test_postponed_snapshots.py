@@ -1,4 +1,7 @@
-"""A snapshot waits while a queue before version 5 removes expired items, because it would not restore exactly."""
+"""Tests that a snapshot is postponed while a queue older than version 5 removes expired items.
+
+A snapshot taken during the removal would not restore the exact state.
+"""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""Quotas at a running cluster: a team that has used up its own is refused, and nobody else.
+"""Tests of quotas in a running cluster: only the user or path that has exhausted its quota is refused.
 
 Source: protocol §5.13.
 """

@@ -1,4 +1,7 @@
-"""When a query is answered: protocol §3.5 to §3.7."""
+"""Tests of when, and by which member, a query is answered.
+
+Source: protocol §3.5 to §3.7.
+"""
 
 import asyncio
 import random

@@ -1,4 +1,7 @@
-"""A member that finds durable blocks of its log damaged: protocol §1.2."""
+"""Tests of how a member recovers when durable blocks of its log are corrupt.
+
+Source: protocol §1.2.
+"""
 
 import random
 

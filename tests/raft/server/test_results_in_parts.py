@@ -1,4 +1,4 @@
-"""Large results of commands that were called together arrive whole, whatever happens on the way."""
+"""Tests that large results of batched commands arrive complete, despite faults."""
 
 import asyncio
 from typing import Any

@@ -1,6 +1,6 @@
-"""Callers without rights, at a leader and at a follower: each frame there is, and each operation of what is shipped.
+"""Tests of every client frame and built-in operation from a caller without rights, at a leader and at a follower.
 
-Both tables must have everything, so whoever adds a frame or an operation says here what strangers get of it.
+Both tables must be complete. When you add a frame or an operation, add its expected outcome for such a caller here.
 
 Source: protocol §5.10.
 """

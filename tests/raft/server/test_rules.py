@@ -1,4 +1,4 @@
-"""A member that is behind admits no caller by its old rules, and a revoked certificate stays revoked.
+"""Tests that a lagging member admits no caller under outdated access rules, and that revocations are permanent.
 
 Source: protocol §5.10.
 """

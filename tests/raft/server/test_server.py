@@ -1,4 +1,7 @@
-"""Forming a cluster, starting it again, and who is let in: protocol §2."""
+"""Tests of forming and restarting a cluster, and of which members it accepts.
+
+Source: protocol §2.
+"""
 
 import asyncio
 import logging

@@ -1,4 +1,7 @@
-"""How long a session lives, how it ends, and time in the log: protocol §4, §5.4."""
+"""Tests of the lifetime and expiry of sessions, and of log time.
+
+Source: protocol §4, §5.4.
+"""
 
 import asyncio
 from typing import Any

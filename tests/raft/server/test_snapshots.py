@@ -1,4 +1,7 @@
-"""Snapshots of a server's state: taken, gone on from, and sent to a member left behind. Protocol §1.8, §8.5."""
+"""Tests of taking snapshots, restoring from them, and sending them to lagging members.
+
+Source: protocol §1.8, §8.5.
+"""
 
 import asyncio
 import random

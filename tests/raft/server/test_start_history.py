@@ -1,4 +1,4 @@
-"""A rolled-back directory is recognised after any number of starts, and a healthy one never is.
+"""Tests that a rolled-back directory is detected after any number of starts, without false alarms.
 
 Source: protocol §2.8.
 """

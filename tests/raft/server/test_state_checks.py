@@ -1,4 +1,7 @@
-"""Members compare their states while they run, and one that differs halts. Protocol §8.10."""
+"""Tests of state checks, in which running members compare their states and a diverged member halts.
+
+Source: protocol §8.10.
+"""
 
 import asyncio
 import re

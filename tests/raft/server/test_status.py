@@ -1,4 +1,4 @@
-"""What a member says of itself: its last hour, and what is wrong with it."""
+"""Tests of a member's status: its history of the last hour, and its list of problems."""
 
 import asyncio
 from types import SimpleNamespace

@@ -1,4 +1,7 @@
-"""One stray machine never halts a working cluster of several members. A cluster that still works is no stray.
+"""Tests of stray members, which are left over from a former cluster or from a clone of this cluster.
+
+A single stray member never halts a working cluster of several members. A cluster that still has a quorum is not treated
+as stray.
 
 Source: protocol §2.3.
 """

@@ -1,4 +1,4 @@
-"""Quota counts that take many event-loop iterations, of which clients see no intermediate state."""
+"""Tests that clients see no intermediate state while quota usage is counted over many event-loop iterations."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
