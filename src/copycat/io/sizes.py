@@ -130,7 +130,7 @@ class PlainSize:
 
 
 def _open(value: Any) -> tuple[bytes, Iterable[Any]] | None:
-    """Return the header and the members of a container as msgspec writes them, or None for any other value."""
+    """Return a container's MessagePack header and its items as msgspec writes them, or None for a non-container."""
     if isinstance(value, list | tuple | set | frozenset):
         return array_header(len(value)), value
     if isinstance(value, dict):

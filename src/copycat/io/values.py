@@ -518,7 +518,7 @@ class ValueEncoding:
             left = iter(self._decode_raw_list(_as_array(data) if is_dict else data))
         except Exception:  # not a map or array, but it may still convert to the type
             return self.convert(self.decode_trusted(data), kind)
-        of_members = [list[each] for each in get_args(kind)]  # type: ignore[valid-type]  # of keys, of values
+        of_members = [list[each] for each in get_args(kind)]  # type: ignore[valid-type]  # keys, then values
         found = dict[Any, Any]()
         values = list[Any]()
         while some := [*islice(left, 2 * count if is_dict else count)]:
@@ -788,7 +788,7 @@ def _row_of(kind: Any) -> Any:
     if not shape.fields or not all(_never_changes(hints.get(name)) for name, _ in shape.fields):
         return None
     row = msgspec.defstruct(kind.__name__, [(name, Any) for name, _ in shape.fields], gc=False)
-    return list[row]  # type: ignore[valid-type]  # made now
+    return list[row]  # type: ignore[valid-type]  # the Struct is created at run time
 
 
 def _never_changes(kind: Any) -> bool:
@@ -815,7 +815,7 @@ def _as_instance(kind: Any, value: Any) -> Any:
 
 
 def _lowered(value: Any) -> Any:
-    """`value` with Enum members replaced by their values."""
+    """Return `value` with every Enum member in it replaced by that member's value."""
     if isinstance(value, enum.Enum):
         return value.value
     if value.__class__ in (list, tuple, set, frozenset):

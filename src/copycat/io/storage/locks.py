@@ -560,7 +560,7 @@ class PlaceLock:
 
     @property
     def is_decided(self) -> bool:
-        """Whether `confirm` would return or raise without waiting."""
+        """Whether the wait for other processes to dispute the lock is over, so that `confirm` would not block."""
         return self._decided.is_open
 
     def confirm(self) -> None:

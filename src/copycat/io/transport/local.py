@@ -94,7 +94,7 @@ class LocalTransport(GroupedTransport):
     async def connect(
         self, address: Address, hello: bytes, handler: FrameHandler, *, timeout: float = 5.0
     ) -> FramedConnection:
-        """Dial `address` and exchange hellos; see `Transport.connect`."""
+        """Connect to the in-process server at `address` and complete the handshake; see `Transport.connect`."""
         group = self.dialling_group(hello)
         server = self.registry.find(address)
         if server is None:

@@ -193,7 +193,7 @@ class TcpTransport(GroupedTransport, Buildable):
     async def connect(
         self, address: Address, hello: bytes, handler: FrameHandler, *, timeout: float = 5.0
     ) -> FramedConnection:
-        """Dial `address` and exchange hellos; see `Transport.connect`."""
+        """Connect to `address` and complete the handshake; see `Transport.connect`."""
         group = self.dialling_group(hello)
         names = self._names.setdefault(group.loop, Names())
         connection = await _Dial(address, group, hello, handler, self._tls_of_dials(), timeout).run(names)

@@ -632,7 +632,7 @@ class DialledTls(TlsLayer):
         self.secured: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
         # Whether `connection_made` has been called on the FramedConnection.
-        self._is_begun = False  # above
+        self._is_begun = False
         self._has_heard = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
