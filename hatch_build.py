@@ -1,6 +1,6 @@
-"""Made at build time: what a package index shows of the project.
+"""A Hatch build hook that generates the project description for the package index.
 
-That is the README, whose links to files of the repository lead nowhere there: their text stays.
+The description is the README. Its links to repository files would be broken on the index, so only their text is kept.
 """
 
 import re
@@ -16,12 +16,12 @@ The files and pages named here are in the source archive.
 
 
 def without_links_to_files(text: str) -> str:
-    """Markdown in which only links to other sites are left."""
+    """Replace each relative link in Markdown with its text. Links to other sites and code blocks are unchanged."""
     return CODE_OR_LINK.sub(lambda found: found[1] or found[0], text)
 
 
 class Readme(MetadataHookInterface):
-    """`readme` of pyproject.toml."""
+    """The metadata hook that supplies the dynamic `readme` field of pyproject.toml."""
 
     def update(self, metadata: dict[str, Any]) -> None:
         text = (Path(self.root) / "README.md").read_text(encoding="utf-8")

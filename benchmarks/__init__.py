@@ -1,4 +1,4 @@
-"""Programs that measure Copycat, a file for each question: `python -m benchmarks NAME`.
+"""Benchmarks of Copycat, one per module. Run one with `python -m benchmarks NAME`.
 
 See docs/reference/performance.md.
 """

@@ -1,4 +1,4 @@
-"""The command line: `python -m benchmarks NAME...`, or `make bench ARGS="NAME..."`."""
+"""The command line of the benchmarks: `python -m benchmarks NAME...`, or `make bench ARGS="NAME..."`."""
 
 import asyncio
 import shlex
@@ -84,7 +84,6 @@ BENCHMARKS: Sequence[Benchmark] = (
 
 
 def make_parser() -> ArgumentParser:
-    """What may be said."""
     names = "\n".join(f"  {benchmark.name:12} {benchmark.question}" for benchmark in BENCHMARKS)
     parser = ArgumentParser(
         prog="python -m benchmarks",
@@ -119,7 +118,11 @@ def make_parser() -> ArgumentParser:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the benchmarks named; returns the exit status: 0 done, 1 could not, 2 wrong usage, 130 interrupted."""
+    """Run the benchmarks named on the command line.
+
+    Returns:
+        The exit status: 0 on success, 1 if a benchmark failed, 130 if interrupted. Wrong usage exits with 2.
+    """
     parser = make_parser()
     given = parser.parse_args(arguments)
     unknown = [name for name in given.names if name not in given.known]
@@ -144,7 +147,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def without_places(arguments: Sequence[str]) -> str:
-    """The arguments as others would repeat them: without where results go, and the folder of a ceiling elsewhere."""
+    """Return the command line without machine-specific paths, so that others can repeat it.
+
+    `--out` and its value are dropped, and an absolute `--ceiling` path is reduced to its file name.
+    """
     said: list[str] = []
     wanted = True
     for each in arguments:
@@ -156,7 +162,7 @@ def without_places(arguments: Sequence[str]) -> str:
 
 
 def run_one(benchmark: Benchmark, given: Namespace, said: str) -> None:
-    """Run one, print what it found, and leave it where results go."""
+    """Run a benchmark, write its report to the output directory, and print the results."""
 
     def tell(text: str) -> None:
         print(text, file=sys.stderr, flush=True)
@@ -179,8 +185,10 @@ def run_one(benchmark: Benchmark, given: Namespace, said: str) -> None:
 
 
 def commit() -> str | None:
-    """The commit that is measured, with a + behind it where files have changed since, other than earlier results; None
-    outside a repository."""
+    """Return the hash of the checked-out commit, or None outside a git repository.
+
+    A "+" is appended if tracked files have uncommitted changes. Changes to benchmarks/results do not count.
+    """
     try:
         name = asked_git("describe", "--always", "--exclude=*")
         is_changed = asked_git("status", "--porcelain", "--untracked-files=no", "--", ".", f":!{RESULTS}")
@@ -190,7 +198,12 @@ def commit() -> str | None:
 
 
 def asked_git(*arguments: str) -> str:
-    """What git answers here. Raises OSError where there is none, CalledProcessError where it refuses."""
+    """Run git in the repository and return its output.
+
+    Raises:
+        OSError: If git is not installed.
+        CalledProcessError: If the command fails.
+    """
     done = subprocess.run(["git", *arguments], cwd=ROOT, capture_output=True, text=True, check=True)
     return done.stdout.strip()
 

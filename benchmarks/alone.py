@@ -1,4 +1,4 @@
-"""How soon a command that comes alone is answered: by the leader, through a follower, by servers that stay awake."""
+"""Measure the latency of one request at a time: at the leader, through a follower, and with `--awake`."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -20,14 +20,13 @@ CEILING = f"ceiling: put, {THREE}"
 
 
 class AwakeCluster(LocalCluster):
-    """Servers that stay awake while commands come one after another."""
+    """A cluster whose servers run with `--awake`, so that they poll instead of sleeping between commands."""
 
     def command(self, name: str) -> list[str]:
         return [*super().command(name), "--awake", str(AWAKE_US)]
 
 
 def name(kind: str, size: str, *, is_awake: bool) -> str:
-    """Of a case."""
     return f"{kind}, {size}, awake" if is_awake else f"{kind}, {size}"
 
 

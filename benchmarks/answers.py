@@ -1,4 +1,4 @@
-"""What people ask first, answered on docs/reference/performance.md from the results that are kept."""
+"""Fill the summary tables of docs/reference/performance.md from the committed benchmark results."""
 
 import json
 import re
@@ -52,7 +52,11 @@ Other systems, through the usual Python client of each, in a run of their own:
 
 
 def answered(page: str, directory: Path) -> str:
-    """The page with the figures of the results in `directory`. Raises KeyError if one is not there."""
+    """Return `page` with its tables regenerated from the result files in `directory`.
+
+    Raises:
+        KeyError: If the tables refer to a result that is missing.
+    """
     before, _, rest = page.partition(BEGIN)
     _, _, after = rest.partition(END)
     known = {

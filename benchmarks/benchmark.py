@@ -1,8 +1,11 @@
-"""What a benchmark is: cases, measured in rounds that go through all of them, so that a slow minute hits all.
+"""The definition of a benchmark, and the runner that measures its cases.
 
-Figures of one machine change from hour to hour, more than most of what is worth knowing. So everything that is to be
-compared is measured in one run, and ratios are taken within each round before their median is. That is why there is a
-runner here: asv needs a machine of its own, and pytest-benchmark times functions within the process of the tests.
+Each round measures every case once, so a temporary slowdown of the machine affects all cases. Results on one machine
+vary from hour to hour by more than most differences of interest. Cases that are compared are therefore measured in the
+same run, and ratios are computed within each round before their median is taken.
+
+Existing runners do not fit: asv needs a dedicated machine, and pytest-benchmark times functions inside the test
+process.
 """
 
 import os
@@ -23,20 +26,20 @@ T = TypeVar("T")
 
 
 class BenchmarkError(CopycatError):
-    """Something could not be measured; the message says why."""
+    """A measurement failed. The message gives the reason."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Options:
-    """What the command line says.
+    """The command-line options that apply to all benchmarks.
 
     Attributes:
-        seconds: length of each measurement.
-        directory: where servers keep their data; it decides which disk is measured.
-        patience: how many seconds to wait, in all, for the machine to be quiet before measurements.
-        ceiling: a program to compare with and its first arguments, see `yardstick`; empty: without.
-        only: measure no cases but those with this in their names.
-        tiny: sizes at which nothing is learned but that it runs.
+        directory: The directory for the servers' data. It determines which disk is measured.
+        seconds: The duration of each measurement.
+        patience: The total number of seconds to wait for the machine to become idle before measurements.
+        ceiling: The baseline program and its first arguments (see `yardstick`). If empty, no baseline is measured.
+        only: Measure only the cases whose names contain this text.
+        tiny: Use tiny sizes, which only show that the benchmark runs.
     """
 
     directory: Path
@@ -48,28 +51,31 @@ class Options:
     tiny: bool = False
 
     def pick(self, full: T, tiny: T) -> T:
-        """A size."""
+        """Return `tiny` if the `--tiny` option is set, and `full` otherwise."""
         return tiny if self.tiny else full
 
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """One measurement of a round. `measure` returns figures, under the keys of the benchmark's columns."""
+    """A named measurement that is taken once per round.
+
+    `measure` returns a dict of results, whose keys are those of the benchmark's columns.
+    """
 
     name: str
     measure: Callable[[], Awaitable[Figures]]
 
 
 async def nothing() -> None:
-    """What most benchmarks do before a round."""
+    """Do nothing. This is the default for `Plan.before_round`."""
 
 
 @dataclass(slots=True)
 class Plan:
-    """What is measured: the cases in order, and what comes before each round.
+    """The cases of a benchmark in the order of measurement, and a hook that runs before each round.
 
     Attributes:
-        notes: sentences for the reader, such as which system was left out because it is not installed.
+        notes: Remarks to print with the results, for example that a system was skipped because it is not installed.
     """
 
     cases: Sequence[Case]
@@ -79,9 +85,11 @@ class Plan:
 
 @dataclass(frozen=True, slots=True)
 class Picture:
-    """Which column is drawn, and how: "bars", a bar for each case, or "lines", over the number a case's name ends with.
+    """The column to plot for a benchmark, and the type of chart.
 
-    With lines, what comes before the number names the line.
+    Attributes:
+        kind: "bars" draws a bar for each case. "lines" takes the number at the end of a case's name as the x value, and
+            the text before that number as the name of the line.
     """
 
     column: Column
@@ -90,7 +98,11 @@ class Picture:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Benchmark:
-    """One question, and how it is answered. `prepare` starts what is to be measured, and ends it."""
+    """A benchmark: its description, its result columns, and the code that sets it up.
+
+    Attributes:
+        prepare: Returns a context manager that starts the system under test, yields the plan, and stops the system.
+    """
 
     name: str
     question: str
@@ -101,11 +113,16 @@ class Benchmark:
 
 
 async def run(benchmark: Benchmark, options: Options, tell: Callable[[str], None]) -> dict[str, Any]:
-    """Measure; returns the report, which is plain values. `tell` is called with the progress.
+    """Measure all cases of a benchmark, and return the report as JSON-compatible values.
 
-    A case that fails with a CopycatError is left out of its round, and a note says why.
+    A case that raises `CopycatError` is omitted from that round, and the error is added to the report's notes. Errors
+    from `benchmark.prepare` propagate.
 
-    Raises BenchmarkError when no case is left, and what preparing raises.
+    Args:
+        log_progress: Called with a line of text before each measurement.
+
+    Raises:
+        BenchmarkError: If there is no case to measure.
     """
     began = time.time()
     load = os.getloadavg()[0]
@@ -124,7 +141,7 @@ async def run(benchmark: Benchmark, options: Options, tell: Callable[[str], None
                 await quiet.wait()
                 try:
                     rounds[-1][case.name] = await case.measure()
-                except CopycatError as error:  # the other cases are worth keeping
+                except CopycatError as error:  # keep the results of the other cases
                     plan.notes.append(f"{case.name} was not measured in round {number}: {error}")
         notes = list(plan.notes)
     return {
@@ -143,6 +160,6 @@ async def run(benchmark: Benchmark, options: Options, tell: Callable[[str], None
 
 
 def medians_of(case: str, rounds: Sequence[Mapping[str, Figures]]) -> Figures:
-    """The medians over the rounds in which the case was measured; none where it never was."""
+    """Return a case's medians over the rounds that measured it, or an empty dict if no round did."""
     measured = [each[case] for each in rounds if case in each]
     return medians(measured) if measured else {}

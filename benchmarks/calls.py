@@ -1,6 +1,7 @@
-"""How long one call of a blocking program takes on Copycat and on Redis, in rounds that alternate.
+"""Compare the latency of a blocking call on Copycat and on Redis, in alternating measurements.
 
-Both keep the data in a process of their own, are reached by a Unix socket, and flush each write before they answer.
+Both systems store the data in a separate process, are reached over a Unix socket, and sync each write to disk before
+they respond.
 """
 
 import shutil
@@ -47,7 +48,7 @@ Calls = dict[str, Callable[[], object]]
 
 @contextmanager
 def of_copycat(directory: Path, options: Options) -> Iterator[Calls]:
-    """Calls to the keeper of a directory."""
+    """Open a shared directory that a keeper process serves, and yield the calls to measure by name."""
     with startup.used(str(directory), by=options.pick(2, 1)), blocking.open(directory, shared=True) as cc:
         values = cc.create("values", blocking.DistributedMap[str, str])
         counter = cc.create("counter", blocking.DistributedCounter)
@@ -58,7 +59,7 @@ def of_copycat(directory: Path, options: Options) -> Iterator[Calls]:
 
 @contextmanager
 def of_redis(program: str, directory: Path) -> Iterator[Calls]:
-    """The same calls to a server of Redis."""
+    """Start a Redis server that syncs every write, and yield the calls to measure by name."""
     socket = directory / "redis.socket"
     durable = ["--appendonly", "yes", "--appendfsync", "always", "--save", ""]
     command = [program, "--port", "0", "--unixsocket", str(socket), *durable]
@@ -82,13 +83,13 @@ def of_redis(program: str, directory: Path) -> Iterator[Calls]:
 
 
 async def timed(call: Callable[[], object], seconds: float, threads: int) -> Figures:
-    """One call after the other in each thread."""
+    """Repeat `call` in each of `threads` threads for `seconds`, and return its latency and throughput."""
     found = await wait_for(call, seconds, threads=threads)
     return {**found, "median_us": (found["median_ms"] or 0) * 1000, "each_us": 1e6 / (found["per_second"] or 1)}
 
 
 async def started(text: str, directory: Path, repeats: int) -> Figures:
-    """A program in an interpreter of its own, from its start to its end."""
+    """Run a program `repeats` times, each in a new interpreter, and return its median CPU time."""
     used = []
     for _ in range(repeats):
         before = startup.children_seconds()
@@ -98,7 +99,7 @@ async def started(text: str, directory: Path, repeats: int) -> Figures:
 
 
 def among_threads(what: str) -> str:
-    """The name of a case with several threads."""
+    """Return the name of the multi-threaded case for an operation."""
     return f"{what}, from {THREADS} threads"
 
 
@@ -109,7 +110,7 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
         return
     stack = ExitStack()
     notes = [f"The short program of {REDIS} only imports its client."]
-    # The keeper outlives its last user, and may write a file while the folder is removed.
+    # The keeper process outlives its last client, and may write a file while the directory is being removed.
     with TemporaryDirectory(prefix="calls-", dir=options.directory, ignore_cleanup_errors=True) as folder:
         try:
             data = Path(folder) / "data"

@@ -1,12 +1,13 @@
-"""The least that a replicated write costs in Python: a yardstick, not a system.
+"""A minimal replicated store that measures the lowest possible cost of a replicated write in Python.
 
-Three servers and their clients, on loopback. The first server always leads: no elections, sessions, snapshots or care
-for failures. But what no durable write can do without is here: a frame and its decoding, an entry with a checksum, one
-`write` and one sync a batch on every server, a majority, applying on all of them, and a future for each call.
+It is a baseline for benchmarks, not a usable system. Three servers and their clients run on loopback. The first server
+is always the leader, and there are no elections, sessions, snapshots or failure handling. Only the steps that every
+durable write needs remain: framing and decoding, a log entry with a checksum, one `write` and one sync per batch on
+every server, a quorum, applying the entry on all servers, and a future for each call.
 
     python benchmarks/ceiling.py IN_FLIGHT SECONDS VALUE_BYTES [--clients N] [--flush thread|inline] [--dir DIR]
 
-See `yardstick` for what it prints.
+The `yardstick` module describes the output.
 """
 
 import asyncio
@@ -44,14 +45,14 @@ OPERATION: Final = 1
 WRITE_BUFFER_BYTES: Final = 1 << 22
 DIAL_AGAIN_S: Final = 0.02
 
-sync = getattr(os, "fdatasync", os.fsync)  # which macOS lacks
+sync = getattr(os, "fdatasync", os.fsync)  # macOS has no fdatasync
 encode = msgspec.msgpack.Encoder().encode
 
 F = TypeVar("F", bound="Frames")
 
 
 class Put(msgspec.Struct, array_like=True):
-    """What a client asks for."""
+    """A client's request to set a key."""
 
     session: int
     sequence: int
@@ -61,7 +62,7 @@ class Put(msgspec.Struct, array_like=True):
 
 
 class Entry(msgspec.Struct, array_like=True):
-    """What is in every log."""
+    """A log entry."""
 
     index: int
     term: int
@@ -79,7 +80,11 @@ decode_reply = msgspec.msgpack.Decoder(tuple[int, int]).decode
 
 
 class Frames(asyncio.Protocol):
-    """A connection: `take` gets all frames that arrived together."""
+    """A connection that exchanges length-prefixed frames.
+
+    Args:
+        on_frames: Called with a list of all complete frames that arrived together.
+    """
 
     transport: asyncio.Transport
 
@@ -89,12 +94,12 @@ class Frames(asyncio.Protocol):
         self._out: list[bytes] = []
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """asyncio turns Nagle's algorithm off by itself."""
+        # There is no need to set TCP_NODELAY, because asyncio disables Nagle's algorithm itself.
         self.transport = cast(asyncio.Transport, transport)
         self.transport.set_write_buffer_limits(WRITE_BUFFER_BYTES)
 
     def data_received(self, data: bytes) -> None:
-        """Cut what came into frames."""
+        """Split the received bytes into frames, and pass the complete frames to the callback."""
         data = self._rest + data if self._rest else data
         at = 0
         size = len(data)
@@ -111,18 +116,18 @@ class Frames(asyncio.Protocol):
             self._take(frames)
 
     def add(self, frame: bytes) -> bool:
-        """Keep a frame until `flush`. Whether it is the first."""
+        """Buffer a frame until the next `flush`, and return whether it is the first frame in the buffer."""
         self._out += (LENGTH.pack(len(frame)), frame)
         return len(self._out) == 2
 
     def flush(self) -> None:
-        """Send what was added."""
+        """Send all buffered frames in one write."""
         self.transport.write(b"".join(self._out))
         self._out.clear()
 
 
 async def connect(port: int, make: Callable[[], F]) -> F:
-    """A connection to a server, which may still be starting."""
+    """Connect to a server, and retry until the server is listening."""
     while True:
         try:
             return (await asyncio.get_running_loop().create_connection(make, LOOPBACK, port))[1]
@@ -134,7 +139,7 @@ async def connect(port: int, make: Callable[[], F]) -> F:
 
 
 class Store:
-    """What a server knows: its log, on disk and in memory, and the values up to what is committed."""
+    """A server's log, on disk and in memory, and the key-value state built from the committed entries."""
 
     def __init__(self, log: Path) -> None:
         self._file = os.open(log, os.O_CREAT | os.O_WRONLY | os.O_TRUNC, 0o600)
@@ -144,7 +149,7 @@ class Store:
         self._sessions: dict[int, int] = {}
 
     def write(self, records: bytes) -> None:
-        """Returns when they are on disk."""
+        """Append records to the log file, and sync the file."""
         os.write(self._file, records)
         sync(self._file)
 
@@ -158,7 +163,7 @@ class Store:
 
 
 class Follower(Frames):
-    """The leader's connection to another server, there."""
+    """A follower's end of its connection to the leader. It stores and acknowledges the leader's batches."""
 
     def __init__(self, store: Store) -> None:
         super().__init__(self._append)
@@ -188,10 +193,10 @@ class Follower(Frames):
 
 
 class Leader:
-    """The first server.
+    """The fixed leader, which batches client requests and replicates them to the followers.
 
     Args:
-        is_inline: it syncs on its event loop, and not beside it.
+        is_inline: Whether to sync the log on the event loop instead of in a worker thread.
     """
 
     def __init__(self, store: Store, *, is_inline: bool) -> None:
@@ -199,18 +204,18 @@ class Leader:
         self._thread = None if is_inline else ThreadPoolExecutor(1)
         self._loop = asyncio.get_running_loop()
         self._followers: list[Frames] = []
-        self._stored = [0] * SERVERS  # the last index on each disk; the first is its own
-        self._callers: list[Frames] = []  # of each entry
+        self._stored = [0] * SERVERS  # the last durable index of each server, starting with the leader
+        self._callers: list[Frames] = []  # the client connection that sent each entry
         self._waiting: list[tuple[Frames, Put]] = []
         self._is_busy = False
 
     async def follow(self, ports: list[int]) -> None:
-        """Connect to the others."""
+        """Connect to the followers, which listen on `ports`."""
         for number, port in enumerate(ports, 1):
             self._followers.append(await connect(port, partial(Frames, partial(self._acknowledged, number))))
 
     def client(self) -> Frames:
-        """A client's connection."""
+        """Create the protocol object for a new client connection."""
 
         def take(frames: list[bytes]) -> None:
             self._waiting += [(connection, decode_put(frame)) for frame in frames]
@@ -225,7 +230,7 @@ class Leader:
             self._loop.call_soon(self._turn)
 
     def _turn(self) -> None:
-        """Store and send all that came since the last batch."""
+        """Append the requests that arrived since the last batch to the log, and send them to the followers."""
         taken, self._waiting = self._waiting, []
         first = len(self._store.entries) + 1
         now = int(time.time() * 1000)
@@ -259,7 +264,7 @@ class Leader:
         self._commit()
 
     def _commit(self) -> None:
-        """Apply and answer what a majority has on disk."""
+        """Apply the entries that a quorum has on disk, and respond to their clients."""
         majority = sorted(self._stored)[SERVERS // 2]
         callers = []
         while self._store.applied < majority:
@@ -272,7 +277,7 @@ class Leader:
 
 
 async def serve(number: int, options: Namespace) -> None:
-    """Be this server until the process that started it ends."""
+    """Run server number `number` (0 is the leader) until the parent process closes stdin."""
     store = Store(Path(options.dir) / f"log-{number}")
     loop = asyncio.get_running_loop()
     if number:
@@ -288,7 +293,7 @@ async def serve(number: int, options: Namespace) -> None:
 
 
 class Client(Frames):
-    """Calls the leader. All calls of a turn are one `write`."""
+    """A client connection to the leader. It sends all requests of one event-loop iteration in one `write`."""
 
     def __init__(self) -> None:
         super().__init__(self._answer)
@@ -297,7 +302,7 @@ class Client(Frames):
         self._sequence = 0
 
     def put(self, key: str, value: bytes) -> "Future[int]":
-        """The future gives the index."""
+        """Send a put, and return a future for the log index of its entry."""
         self._sequence += 1
         future = self._calls[self._sequence] = self._loop.create_future()
         if self.add(encode(Put(SESSION, self._sequence, OPERATION, key, value))):
@@ -311,17 +316,17 @@ class Client(Frames):
 
 
 async def call(options: Namespace) -> None:
-    """Be a client, as `copycat.cli.measuring` wants it."""
+    """Run a client process that generates load and prints its results for `copycat.cli.measuring`."""
     client, value, chooser = await connect(options.ports[0], Client), os.urandom(options.value_bytes), random.Random()
     load = Load([lambda: client.put(f"key{chooser.randrange(KEYS):05d}", value)], options.in_flight)
     print(json.dumps(await bear(load, options.seconds)), flush=True)
 
 
-# -- all of them -------------------------------------------------------------------------------------------------------
+# -- parent process ----------------------------------------------------------------------------------------------------
 
 
 async def compare(options: Namespace, directory: str) -> dict[str, Any]:
-    """Start servers and clients; what a write costs."""
+    """Start the servers and clients, and return the throughput, latency and CPU time of a write."""
     numbers = (options.in_flight, options.seconds, options.value_bytes)
     given = [*map(str, numbers), "--flush", options.flush, "--dir", directory]
     given += ["--ports", ",".join(map(str, free_ports(SERVERS)))]
@@ -341,7 +346,7 @@ async def compare(options: Namespace, directory: str) -> dict[str, Any]:
 
 
 def main() -> None:
-    """Measure, or be one of the processes that it takes."""
+    """Run the measurement, or run one of its server or client processes if `--role` is given."""
     parser = ArgumentParser(description="The least that a replicated write costs in Python.")
     parser.add_argument("in_flight", type=int, help="how many writes each client has under way")
     parser.add_argument("seconds", type=float, help="how long to measure")

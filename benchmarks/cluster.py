@@ -1,4 +1,4 @@
-"""Three real servers on loopback with real disks, loads on them, and what their processes use."""
+"""Helpers that start real servers on loopback, apply load to them, and measure their CPU and memory use."""
 
 import tempfile
 import time
@@ -24,34 +24,34 @@ from copycat.cli.measuring import (
 from copycat.testing.processes import LocalCluster
 
 KEYS = 10_000
-"""Each client writes and reads so many keys, over and over: the state stays small, the log grows."""
+"""The number of keys that each client writes and reads repeatedly. The state stays small while the log grows."""
 
 VALUE_BYTES = 100
 SEGMENTS = "*.log"
 
 
 class Servers:
-    """A cluster that runs. Each load looks for the leader, which may not change meanwhile."""
+    """A running cluster to which benchmarks apply load. The leader must not change during a measurement."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         self.cluster = cluster
 
     @property
     def process_ids(self) -> Mapping[str, int]:
-        """By member, of those that run."""
+        """The process ID of each running member, by member name."""
         return {name: self.cluster.process_id(name) for name in self.cluster.started}
 
     @property
     def data(self) -> list[Path]:
-        """The directories of the members."""
+        """The data directories of the members."""
         return [self.cluster.directory / name for name in self.cluster.members]
 
     async def leader(self) -> str:
-        """The member that all follow, which run."""
+        """Wait until all running members agree on a leader, and return its name."""
         return str((await self.cluster.wait_for_leader(self.cluster.started))["leader"])
 
     async def addresses(self, via: str = "leader") -> list[str]:
-        """Of the members to talk to: "leader", "followers", or "all"."""
+        """Return the addresses of the members that `via` selects: "leader", "followers" or "all"."""
         leader = await self.leader()
         wanted = {
             "leader": [leader],
@@ -61,13 +61,21 @@ class Servers:
         return [self.cluster.members[name].address for name in wanted]
 
     async def load(self, *jobs: BenchJob, begin: Callable[[], object] = nothing) -> Figures:
-        """Let a client process do each job at once. `begin` is called when they are told to."""
+        """Run the jobs concurrently, each in its own client process, and return the combined results.
+
+        Args:
+            on_start: Called when the clients receive the signal to start.
+        """
         leader = await self.leader()
         found, used = await self.load_each(*jobs, begin=begin)
         return {**together(found), **costs(used, leader, sum(each["count"] for each in found))}
 
     async def load_each(self, *jobs: BenchJob, begin: Callable[[], object] = nothing) -> tuple[list[Figures], Usage]:
-        """The same, with what each found, and the CPU that the members used."""
+        """Run the jobs concurrently, and return the results of each client and the CPU time of each member.
+
+        Raises:
+            BenchmarkError: If the leader changed during the measurement.
+        """
         leader = await self.leader()
         clients = [await spawn_client(replace(job, client=number)) for number, job in enumerate(jobs)]
         found = await measure_each(clients, self.process_ids, begin)
@@ -77,17 +85,21 @@ class Servers:
 
 
 def used_since(before: Usage, process_ids: Mapping[str, int]) -> Usage:
-    """The CPU of these processes since `before`."""
+    """Return the CPU seconds that each process has used since the reading `before`."""
     return {name: difference(before[name], cpu_seconds(process_id)) for name, process_id in process_ids.items()}
 
 
 def usage(process_ids: Mapping[str, int]) -> Usage:
-    """The CPU of these processes so far."""
+    """Return the CPU seconds that each process has used so far."""
     return {name: cpu_seconds(process_id) for name, process_id in process_ids.items()}
 
 
 async def metered(servers: Servers, work: Awaitable[list[float]]) -> Figures:
-    """Do `work` in this process; it returns how long each of its operations took, in seconds."""
+    """Await `work` in this process, and return its throughput, latency and CPU cost.
+
+    Args:
+        work: Returns the latency of each of its operations, in seconds.
+    """
     leader = await servers.leader()
     before = usage(servers.process_ids)
     cpu = time.process_time()
@@ -100,7 +112,7 @@ async def metered(servers: Servers, work: Awaitable[list[float]]) -> Figures:
 
 
 def job(options: Options, addresses: str, kind: str = "put", **more: Any) -> BenchJob:
-    """A job of one operation at a time, unless `more` says otherwise."""
+    """Create a client job, by default with one operation in flight. `overrides` replace fields of the job."""
     settings = {
         "members": addresses,
         "kind": kind,
@@ -115,10 +127,10 @@ def job(options: Options, addresses: str, kind: str = "put", **more: Any) -> Ben
 
 @asynccontextmanager
 async def running(options: Options, kind: Callable[[Path], LocalCluster] | None = None) -> AsyncIterator[Servers]:
-    """Three servers that follow a leader; they and their data are gone afterwards.
+    """Start a cluster and wait for a leader. On exit, kill the servers and delete their data.
 
     Args:
-        kind: None: a LocalCluster.
+        cluster_factory: Creates the cluster in a given directory. The default is a `LocalCluster` of three servers.
     """
     with tempfile.TemporaryDirectory(prefix="copycat-benchmark-", dir=options.directory) as directory:
         cluster = (kind or LocalCluster)(Path(directory))
@@ -131,7 +143,7 @@ async def running(options: Options, kind: Callable[[Path], LocalCluster] | None 
 
 
 def resident_bytes(process_id: int) -> int | None:
-    """The memory a process has in use; None where the system does not tell."""
+    """Return the resident memory of a process in bytes, or None if /proc does not report it."""
     try:
         status = Path(f"/proc/{process_id}/status").read_text()
     except OSError:
@@ -141,12 +153,15 @@ def resident_bytes(process_id: int) -> int | None:
 
 
 def resident(process_ids: Mapping[str, int]) -> int | None:
-    """The memory of the largest of these processes; None if one is unknown."""
+    """Return the largest resident memory among the processes in bytes, or None if any of them is unknown."""
     sizes = [resident_bytes(process_id) for process_id in process_ids.values()]
     known = [size for size in sizes if size is not None]
     return max(known) if known and len(known) == len(sizes) else None
 
 
 def log_bytes(directory: Path) -> int:
-    """How long a member's log is, without the zeros written ahead; a few bytes short where a record ends with some."""
+    """Return the size of a member's log in bytes, without the zeros that are preallocated at the end of segments.
+
+    The result is a few bytes too low if the last record of a segment ends with zero bytes.
+    """
     return sum(len(path.read_bytes().rstrip(b"\0")) for path in directory.glob(SEGMENTS))

@@ -1,4 +1,4 @@
-"""How many puts there are in a second, how long one takes, and what it costs leader, follower and client."""
+"""Measure the throughput and latency of puts, and their CPU cost on the leader, the followers and the client."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -15,14 +15,13 @@ SIZES = (
     *((16, in_flight, 100) for in_flight in (1, 64, 1024)),
     *((1, in_flight, 1024) for in_flight in (1, 64, 1024)),
 )
-"""Client processes, operations each has in flight, bytes of a value."""
+"""The cases, as tuples of (client processes, operations in flight per client, value size in bytes)."""
 
 TINY_SIZES = ((2, 8, 1024),)
 COMPARED = ((1, 1, 100), (1, 64, 100), (1, 1024, 100))
 
 
 def name(clients: int, in_flight: int, value_bytes: int) -> str:
-    """Of a case."""
     size = "1 KiB" if value_bytes == 1024 else f"{value_bytes} B"
     return f"put {size}, {clients} × {in_flight:,}"
 
@@ -40,7 +39,7 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
 
 
 def put(options: Options, servers: Servers, clients: int, in_flight: int, value_bytes: int) -> Case:
-    """Puts through the leader, by so many processes."""
+    """Create a case in which `clients` processes send puts to the leader."""
 
     async def measure() -> Figures:
         (leader,) = await servers.addresses("leader")

@@ -1,4 +1,4 @@
-"""What consensus and state machines cost without disks and sockets: a turn of a leader, a block applied."""
+"""Micro-benchmarks of the Raft core and of a map's state machine, without disks or sockets."""
 
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -29,7 +29,7 @@ MEMBERS = Membership(0, ("a", "b", "c"), (), b"")
 
 
 class LeaderAlone:
-    """The core of a leader of three, whose disk and followers answer at once."""
+    """The Raft core of the leader of a three-member cluster, with a fake disk and followers that respond instantly."""
 
     def __init__(self) -> None:
         self._raft = Raft(
@@ -51,7 +51,7 @@ class LeaderAlone:
         self._settle(self._step(Received("b", VoteResponse(term=1, granted=True))))
 
     def propose(self, count: int) -> None:
-        """A block from proposal to commit: four turns, as few as there can be."""
+        """Take a block of `count` commands from proposal to commit, in the minimum of four steps of the core."""
         self._settle(self._step(Proposed(count=count, body=BODY)))
 
     def _step(self, *events: Event) -> list[Effect]:
@@ -68,12 +68,12 @@ class LeaderAlone:
 
 
 def answer(term: int, number: int, match: int) -> AppendResponse:
-    """A follower has everything."""
+    """Build the response of a follower that has accepted all entries up to `match`."""
     return AppendResponse(term=term, round=number, accepted=True, match_index=match, hint_index=0, sent_ms=0)
 
 
 class MapAlone:
-    """A replica with one map and one session, which applies what it is given."""
+    """An in-memory replica with one map and one session, which applies commands directly, without consensus."""
 
     def __init__(self) -> None:
         self._replicas = Replicas(DistributedMap)
@@ -86,14 +86,14 @@ class MapAlone:
         self.target = self._index
 
     def apply(self, blob: bytes, count: int) -> None:
-        """A block of one batch."""
+        """Apply a log block that contains one encoded batch of `count` commands."""
         body = pack_item(ItemKind.COMMANDS, self._session, self._sequence + 1, self._sequence, count, blob)
         self._executor.apply(Block(self._index + 1, count, 0, body))
         self._sequence += count
         self._index += count
 
     def query(self, blob: bytes, count: int) -> None:
-        """A batch of queries."""
+        """Execute an encoded batch of `count` queries."""
         self._executor.query(None, blob, count)
 
 
@@ -102,7 +102,7 @@ def leader_turns(count: int) -> Timer:
 
 
 def apply_puts(count: int) -> Timer:
-    """Keys come round after 40 batches."""
+    """Create a timer for applying batches of `count` puts. The keys repeat after 40 batches."""
 
     def make() -> Callable[[], Any]:
         replica = MapAlone()

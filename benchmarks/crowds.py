@@ -1,6 +1,6 @@
-"""What an operation costs where it is applied, while so many others wait, lie there, or watch: it should not grow.
+"""Check that the cost of applying an operation does not grow with the number of waiters, items or watchers.
 
-One replica in memory applies each command in a block of its own, as it does for a client that waits for each.
+One in-memory replica applies each command in a separate block, as it would for a client that waits for each result.
 """
 
 import statistics
@@ -25,7 +25,7 @@ from copycat.resource.operations import CATALOG, CREATE
 from copycat.testing.local import Replicas
 
 SIZES = (100, 10_000, 100_000)
-EACH = 100  # of the crowd, by one session
+EACH = 100  # background waiters, items or watchers per session
 REPEATED = 300
 SERIES = 5
 
@@ -34,7 +34,7 @@ VALUE = encode_value("x" * 100)
 
 
 class Scene:
-    """A replica with one resource, and those who use it."""
+    """An in-memory replica with one resource, and the sessions that use that resource."""
 
     def __init__(self, kind: type[Resource]) -> None:
         machine = kind.machine_class()
@@ -47,7 +47,7 @@ class Scene:
         self.machine: Any = self._replicas.replicas[0].machine(self._target)
 
     def begin(self) -> int:
-        """A session more."""
+        """Register a new session, and return its ID."""
         session = self._replicas.register()
         self._sequences[session] = 0
         return session
@@ -57,11 +57,11 @@ class Scene:
         self._replicas.blocks[:-1] = []
 
     def do(self, session: int, operation_id: int, *arguments: Any) -> Any:
-        """The result of one command."""
+        """Apply one command to the resource, and return its result."""
         return self._apply(session, [self._target, 1, operation_id, *arguments])[0]
 
     def fill(self, size: int, operation_id: int, arguments: Callable[[int], tuple[Any, ...]]) -> None:
-        """As many commands of others, some from each."""
+        """Apply `size` commands from new sessions, with up to `COMMANDS_PER_SESSION` commands from each session."""
         for first in range(0, size, EACH):
             session = self.begin()
             numbers = range(first, min(first + EACH, size))
@@ -80,7 +80,7 @@ class Scene:
 
 
 def line(kind: type[Resource], *terms: int) -> Callable[[int], Callable[[], object]]:
-    """Everybody wants what one has."""
+    """Set up joining and leaving the wait queue of a held lock or semaphore that has many other waiters."""
 
     def make(size: int) -> Callable[[], object]:
         scene = Scene(kind)
@@ -98,7 +98,7 @@ def line(kind: type[Resource], *terms: int) -> Callable[[int], Callable[[], obje
 
 
 def hand_over(size: int) -> Callable[[], object]:
-    """The holder releases a lock, for the next in line, and asks again."""
+    """Set up a lock with `size` requests, whose holder releases it to the next waiter and then requests it again."""
     scene = Scene(DistributedLock)
     scene.fill(size, CLAIM, lambda number: (number + 1, -1))
 
@@ -111,7 +111,7 @@ def hand_over(size: int) -> Callable[[], object]:
 
 
 def come_and_go(size: int) -> Callable[[], object]:
-    """A session that does not wait begins and ends beside those that do."""
+    """Set up opening and closing a session while other sessions have `size` requests queued for a lock."""
     scene = Scene(DistributedLock)
     scene.fill(size, CLAIM, lambda number: (number + 1, -1))
     return lambda: scene.end(scene.begin())
@@ -124,7 +124,7 @@ def put_item(size: int) -> Callable[[], object]:
 
 
 def do_item(size: int) -> Callable[[], object]:
-    """One is put besides, so that there are as many."""
+    """Set up taking and finishing an item of a queue. Each call also puts an item, so the size stays constant."""
     scene = Scene(DistributedQueue)
     scene.fill(size, queue_machine.PUT, lambda _: (VALUE, 0, 0))
 
@@ -137,7 +137,7 @@ def do_item(size: int) -> Callable[[], object]:
 
 
 def put_watched(size: int) -> Callable[[], object]:
-    """Each watches a prefix of its own, and one gets the events of this key."""
+    """Set up a put to a map that has `size` watches on different prefixes, only one of which matches the key."""
     scene = Scene(DistributedMap)
     scene.fill(size, maps.WATCH, lambda number: (encode_key(f"{number:07}/"),))
     key = encode_key("0000000/flag")
@@ -145,7 +145,7 @@ def put_watched(size: int) -> Callable[[], object]:
 
 
 def put_listened_to(size: int) -> Callable[[], object]:
-    """Each listens for a key of its own."""
+    """Set up a put to a map that has `size` listeners on different keys, only one of which matches."""
     scene = Scene(DistributedMap)
     scene.fill(size, maps.LISTEN, lambda number: (maps.UPDATED, encode_key(number)))
     key = encode_key(0)
@@ -176,7 +176,7 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
 
 
 def time_of(act: Callable[[], object], repeated: int) -> float:
-    """Microseconds of CPU, the median of some series."""
+    """Return the CPU time of one call in microseconds, as the median of several series of calls."""
     series = []
     for _ in range(SERIES):
         began = time.thread_time()

@@ -1,4 +1,4 @@
-"""What the state machine behind etcd's API costs by itself: no log, no session, no HTTP."""
+"""Micro-benchmarks of the state machine behind the etcd API, without the log, sessions or HTTP."""
 
 from collections.abc import Callable
 from functools import partial
@@ -24,7 +24,7 @@ VALUE = bytes(100)
 
 
 class NoExecutor:
-    """What the machine needs of one; time stands still."""
+    """A stub with the parts of the executor that `EtcdMachine` uses. Its clock never advances."""
 
     time = 0
 
@@ -37,15 +37,15 @@ class NoExecutor:
     register_query = register_command
 
     def schedule(self, *_: Any) -> "NoExecutor":
-        """A timer that never fires."""
+        """Return a fake timer that never fires."""
         return self
 
     def cancel(self) -> None:
-        """It does not anyway."""
+        """Do nothing, because the fake timer never fires."""
 
 
 class Store:
-    """A machine with keys of 14 bytes and values of 100."""
+    """An etcd state machine that is filled with 14-byte keys and 100-byte values."""
 
     def __init__(self) -> None:
         executor: Any = NoExecutor()
@@ -63,7 +63,7 @@ def key(number: int) -> bytes:
 
 
 def asks(operation: int, *requests: RequestOp) -> Timer:
-    """These, again and again."""
+    """Create a timer that executes `requests` in a cycle, one request per call."""
 
     def make() -> Callable[[], Any]:
         store, data = Store(), cycle(list(map(encode_message, requests)))

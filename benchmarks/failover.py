@@ -1,4 +1,4 @@
-"""How long nothing can be written when the leader is killed, or stands still, at default settings."""
+"""Measure how long writes are unavailable after the leader is killed or paused, with default settings."""
 
 import asyncio
 import os
@@ -18,7 +18,7 @@ from copycat.errors import IndeterminateError, RetryableError
 from copycat.raft.client.options import ServerSelection
 
 TIMES = 20
-SETTLED_SECONDS = 0.5  # a member that has just started votes for nobody yet
+SETTLED_SECONDS = 0.5  # a member that has just started does not grant votes yet
 BEST_MS = Column("best_ms", "best ms", 1)
 
 CLIENTS = {"a client of any server": ServerSelection.ANY, "a client of the leader": ServerSelection.LEADER}
@@ -33,22 +33,22 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
 
 
 def kill(servers: Servers, leader: str) -> None:
-    """kill -9: its connections break."""
+    """Kill the leader with SIGKILL, which breaks its connections."""
     servers.cluster.kill([leader])
 
 
 def start_again(servers: Servers, leader: str) -> None:
-    """What is done about `kill`."""
+    """Restart the member that was killed."""
     servers.cluster.start([leader])
 
 
 def stop(servers: Servers, leader: str) -> None:
-    """Its connections stay, and nothing comes."""
+    """Pause the leader with SIGSTOP. Its connections stay open, but it sends nothing."""
     os.kill(servers.cluster.process_id(leader), signal.SIGSTOP)
 
 
 def let_go_on(servers: Servers, leader: str) -> None:
-    """What is done about `stop`."""
+    """Resume the paused member with SIGCONT."""
     os.kill(servers.cluster.process_id(leader), signal.SIGCONT)
 
 
@@ -56,7 +56,7 @@ BLOWS = {"killed": (kill, start_again), "stopped": (stop, let_go_on)}
 
 
 def case(blow: str, name: str, count: int, servers: Servers) -> Case:
-    """So many times, with everything well in between."""
+    """Create a case that measures `count` failovers, and lets the cluster recover after each."""
 
     async def measure() -> Figures:
         async with CopycatClient(servers.cluster.addresses, selection=CLIENTS[name]) as client:
@@ -72,7 +72,7 @@ def case(blow: str, name: str, count: int, servers: Servers) -> Case:
 
 
 async def until_written(servers: Servers, values: DistributedMap[str, int], blow: str, number: int) -> float:
-    """Seconds from the blow to the leader to the next acknowledged write."""
+    """Kill or pause the leader, and return the seconds until the next write is acknowledged."""
     strike, mend = BLOWS[blow]
     leader = await servers.leader()
     await values.put("before", number)
@@ -83,10 +83,10 @@ async def until_written(servers: Servers, values: DistributedMap[str, int], blow
             await values.put("after", number)
             break
         except (RetryableError, IndeterminateError):
-            pass  # the next write may be acknowledged
+            pass  # retry until a write is acknowledged
     took = time.perf_counter() - began
     mend(servers, leader)
-    await servers.leader()  # all three follow it
+    await servers.leader()  # wait until all three members agree on the leader
     await asyncio.sleep(SETTLED_SECONDS)
     return took
 

@@ -1,4 +1,4 @@
-"""The figures that benchmarks report: how their columns are headed, and ratios of them within each round."""
+"""The columns of benchmark result tables, and ratios between results of the same round."""
 
 import statistics
 from collections.abc import Mapping, Sequence
@@ -10,7 +10,13 @@ from copycat.cli.measuring import Figures
 
 @dataclass(frozen=True, slots=True)
 class Column:
-    """A figure under `key`, how its column is headed, and how many digits behind the point are shown."""
+    """A column of a result table.
+
+    Attributes:
+        key: The key of the value in a case's results.
+        heading: The text in the table's header.
+        digits: The number of decimal places to show.
+    """
 
     key: str
     head: str
@@ -27,12 +33,16 @@ CPU_CLIENT = Column("cpu_us_client", "client µs", 1)
 MICROSECONDS = Column("us", "µs", 3)
 
 LOAD_COLUMNS = (PER_SECOND, MEDIAN_MS, P99_MS, CPU_LEADER, CPU_FOLLOWER, CPU_CLIENT)
-"""The most telling of what `copycat.cli.measuring.measure` finds; the microseconds are of CPU, for each operation."""
+"""The main results of `copycat.cli.measuring.measure`. The µs columns show CPU time per operation."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ratio:
-    """How the figure `key` of one case compares with that of another, or with another figure of it."""
+    """A ratio of two results from the same round: the result `key` of `case`, divided by a result of `baseline_case`.
+
+    Attributes:
+        baseline_key: The key of the denominator. None means the same as `key`.
+    """
 
     name: str
     key: str
@@ -42,7 +52,10 @@ class Ratio:
 
 
 def ratio_of(ratio: Ratio, rounds: Sequence[Mapping[str, Figures]]) -> dict[str, Any] | None:
-    """The ratio in each round that has both cases, and their median; None if no round has, or a figure is unknown."""
+    """Compute a ratio in each round that measured both cases, and return its median, minimum and maximum.
+
+    Return None if no round measured both cases, if a value is missing, or if a denominator is zero.
+    """
     found: list[float] = []
     for measured in rounds:
         if ratio.case not in measured or ratio.to not in measured:

@@ -1,7 +1,8 @@
-"""What Celery, Django's cache and rate limits do in a second on Copycat and on Redis, in one run.
+"""Compare the throughput of Celery, Django's cache and rate limits on Copycat and on Redis, in one run.
 
-Copycat keeps a shared directory, and flushes each write to disk before it answers. Redis has its defaults: it writes
-later. How much of the difference is the flush shows a directory in memory, where there is nothing to flush.
+Copycat uses a shared directory, and syncs each write to disk before it responds. Redis runs with its defaults, and
+writes to disk later. A second Copycat directory on an in-memory file system shows how much of the difference is due to
+syncing.
 """
 
 import os
@@ -26,7 +27,7 @@ from copycat.testing.processes import free_ports
 COPYCAT = "Copycat"
 UNFLUSHED = "Copycat in memory"
 REDIS = "Redis"
-MEMORY = Path("/dev/shm")  # of Linux
+MEMORY = Path("/dev/shm")  # Linux only
 TASKS = 2000
 WORKERS = 2  # with two processes each
 TASK = "tasks of Celery"
@@ -52,7 +53,7 @@ BETWEEN = (
 
 @contextmanager
 def places(directory: Path, notes: list[str], stack: ExitStack) -> Iterator[dict[str, str]]:
-    """Where each system keeps its data, those left out that are not there."""
+    """Yield the URL of each available system by name, and run a Redis server meanwhile if Redis is installed."""
     found = {COPYCAT: f"copycat://{directory}/data"}
     if MEMORY.is_dir():
         in_memory = stack.enter_context(TemporaryDirectory(prefix="frameworks-", dir=MEMORY))
@@ -75,7 +76,7 @@ def places(directory: Path, notes: list[str], stack: ExitStack) -> Iterator[dict
 
 @contextmanager
 def celery_workers(place: str, directory: Path) -> Iterator[Callable[[], float]]:
-    """Start workers. What this yields does tasks, and returns for how many seconds."""
+    """Start Celery workers, and yield a function that runs tasks on them and returns the elapsed seconds."""
     folder = Path(mkdtemp(dir=directory))
     (folder / "bench.py").write_text(PROGRAM, encoding="utf-8")
     environment = {**os.environ, "PLACE": place, "PYTHONPATH": str(folder)}
@@ -86,7 +87,7 @@ def celery_workers(place: str, directory: Path) -> Iterator[Callable[[], float]]
     ]
     from celery import Celery
 
-    import copycat.celery  # noqa: F401  # importing it makes the framework know it
+    import copycat.celery  # noqa: F401  # the import registers the copycat:// scheme
 
     app = Celery("bench", broker=place, backend=place, set_as_current=False)
     add = app.signature("bench.add", args=(1, 2))
@@ -108,7 +109,7 @@ def celery_workers(place: str, directory: Path) -> Iterator[Callable[[], float]]
 
 
 def repeated(call: Callable[[], object], seconds: float) -> Figures:
-    """How often a thread does this in a second."""
+    """Call `call` in a loop for `seconds`, and return the number of calls per second."""
     until = (began := time.perf_counter()) + seconds
     count = 0
     while time.perf_counter() < until:
@@ -118,21 +119,21 @@ def repeated(call: Callable[[], object], seconds: float) -> Figures:
 
 
 def calls(place: str, of_limits: str = "") -> dict[str, Callable[[], object]]:
-    """What one process does on a system, again and again.
+    """Return the Django cache and rate-limit calls to measure against the server at `url`, by name.
 
     Args:
-        of_limits: the place as `limits` writes it.
+        limits_url: The URL to pass to the `limits` package, if that differs from `url`.
     """
     from django.conf import settings
     from limits import parse
     from limits.storage import storage_from_string
     from limits.strategies import FixedWindowRateLimiter
 
-    with suppress(RuntimeError):  # it is configured
+    with suppress(RuntimeError):  # raised if the settings are already configured
         settings.configure()
     from django.core.cache.backends.redis import RedisCache
 
-    import copycat.limits  # noqa: F401  # importing it makes the framework know it
+    import copycat.limits  # noqa: F401  # the import registers the copycat:// scheme
     from copycat.django import Cache
 
     cache: Any = Cache(place, {}) if place.startswith("copycat") else RedisCache(place, {})
@@ -161,7 +162,8 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
         cases: list[Case] = []
         for name, place in stack.enter_context(places(directory, notes, stack)).items():
             for what, call in (await to_thread(calls, place)).items():
-                cases.append(Case(f"{name}: {what}", lambda call=call: to_thread(repeated, call, options.seconds)))  # type: ignore[misc]  # mypy infers no lambda with a default
+                # Mypy cannot infer the type of a lambda with a default argument.
+                cases.append(Case(f"{name}: {what}", lambda call=call: to_thread(repeated, call, options.seconds)))  # type: ignore[misc]
             if not options.tiny:
                 do = await to_thread(stack.enter_context, celery_workers(place, directory))
 

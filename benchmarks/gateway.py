@@ -1,4 +1,4 @@
-"""etcd's calls, as JSON and by gRPC, answered by Copycat and by etcd itself, by turns, on the same machine."""
+"""Compare Copycat's etcd API with etcd itself, over JSON and gRPC, in alternating measurements on one machine."""
 
 import json
 import shutil
@@ -23,7 +23,7 @@ STALE = "SERIALIZABLE"
 
 
 class GatewayCluster(LocalCluster):
-    """Members that answer clients of etcd, at `ports`."""
+    """A cluster whose members serve the etcd API. `ports` maps each member to its etcd port."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
@@ -64,7 +64,7 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
 
 
 def jobs(options: Options) -> dict[str, tuple[BenchJob, int]]:
-    """What both are asked to do, and how many watches there are meanwhile, by name."""
+    """Return the client job and the number of background watches for each case, by case name."""
     many, watches = options.pick((64, 1000), (2, 2))
     keys = options.pick(1000, 10)
     found = {}
@@ -79,7 +79,7 @@ def jobs(options: Options) -> dict[str, tuple[BenchJob, int]]:
 def client(
     addresses: Mapping[str, str], process_ids: Mapping[str, int], asked: BenchJob, watches: int, form: str
 ) -> Callable[[], Awaitable[Figures]]:
-    """A client process at the leader."""
+    """Return a function that measures `bench_job` with one client process connected to the leader."""
 
     async def measure_it() -> Figures:
         leader = leader_of(addresses)
@@ -90,7 +90,11 @@ def client(
 
 
 def leader_of(addresses: Mapping[str, str]) -> str:
-    """The member that leads, as it says itself. Raises BenchmarkError."""
+    """Return the name of the member that reports itself as the leader.
+
+    Raises:
+        BenchmarkError: If no member does.
+    """
     for name, address in addresses.items():
         status = ask(address, "maintenance/status")
         if status.get("leader") == status["header"]["member_id"]:
@@ -99,7 +103,7 @@ def leader_of(addresses: Mapping[str, str]) -> str:
 
 
 async def answered(addresses: Iterable[str]) -> dict[str, Any] | None:
-    """Something once all of these answer."""
+    """Return the header of each address's status response, or None if any address does not respond yet."""
     try:
         return {address: ask(address, "maintenance/status")["header"] for address in addresses}
     except (OSError, KeyError):
@@ -107,7 +111,7 @@ async def answered(addresses: Iterable[str]) -> dict[str, Any] | None:
 
 
 def ask(address: str, path: str) -> dict[str, Any]:
-    """The answer to a call without fields."""
+    """POST an empty request to etcd's JSON API, and return the decoded response."""
     link = HTTPConnection(address, timeout=30)
     try:
         link.request("POST", f"/v3/{path}", "{}")

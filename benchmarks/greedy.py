@@ -1,4 +1,7 @@
-"""A process that writes to a map as fast as it may, says READY, and goes on until stdin ends: `greedy SERVERS PATH`."""
+"""A helper process that writes to a map as fast as it can. Usage: `greedy SERVERS PATH`.
+
+It prints READY once it has started, and runs until stdin is closed.
+"""
 
 import asyncio
 import os
@@ -13,7 +16,7 @@ IN_FLIGHT = 64
 
 
 async def main(servers: str, path: str) -> None:
-    """Write, whatever comes of it."""
+    """Write to the map continuously, and ignore overload errors."""
     async with CopycatClient(servers) as client:
         own = await client.create(path, DistributedMap[int, str])
 
@@ -22,7 +25,7 @@ async def main(servers: str, path: str) -> None:
                 try:
                     await own.put(key, "x" * 100)
                 except OverloadedError:
-                    continue  # as a program that does not care
+                    continue  # retry without backoff, like a badly behaved client
 
         writers = [asyncio.create_task(write(key)) for key in range(IN_FLIGHT)]
         print(READY, flush=True)
@@ -32,5 +35,6 @@ async def main(servers: str, path: str) -> None:
 
 
 if __name__ == "__main__":
-    os.nice(19)  # a team has hosts of its own, and takes no processor from the others there
+    # In production, this client would run on a separate host, so it should not take CPU time from the other processes.
+    os.nice(19)
     asyncio.run(main(sys.argv[1], sys.argv[2]))

@@ -1,4 +1,7 @@
-"""A process that takes a lock, says READY, and holds it until it is killed: `holder SERVERS SESSION_SECONDS`."""
+"""A helper process that acquires a lock, prints READY, and holds the lock until the process is killed.
+
+Usage: `holder SERVERS SESSION_SECONDS`.
+"""
 
 import asyncio
 import sys
@@ -9,7 +12,7 @@ from copycat.coordination import DistributedLock
 
 
 async def main(servers: str, session_seconds: float) -> None:
-    """Hold it."""
+    """Acquire the lock, and hold it until stdin is closed."""
     async with CopycatClient(servers, session_timeout=session_seconds) as client:
         lock = await client.create("held", DistributedLock)
         await lock.lock()

@@ -1,8 +1,12 @@
-"""Clients of etcd in one process: `http_client JOB WATCHES FORM` does a job of `copycat.cli.bench_client`, by gRPC if
-FORM is `grpc`, else with JSON. If it is `heard`, each put is over when as many watches by gRPC have told of it.
+"""A load generator for the etcd API. Usage: `http_client JOB WATCHES MODE`.
 
-With JSON each operation in flight has a connection of its own; by gRPC all share one. Before, as many more connections
-as `WATCHES` says begin to watch other keys.
+JOB is a job of `copycat.cli.bench_client`, encoded as JSON. MODE selects the protocol:
+
+- `grpc`: all operations share one gRPC connection.
+- `heard`: each put counts as complete when WATCHES gRPC watches have reported it.
+- Anything else: the JSON API, with one connection for each operation in flight.
+
+Except in the mode `heard`, WATCHES extra connections watch unrelated keys while the job runs.
 """
 
 import asyncio
@@ -25,18 +29,18 @@ CHUNKS_END = b"\r\n0\r\n\r\n"
 
 
 class HttpLink(asyncio.Protocol):
-    """A connection with one request at a time."""
+    """An HTTP/1.1 client connection with at most one request in flight."""
 
     def __init__(self) -> None:
         self._received = b""
         self._answer: Future[bytes] = asyncio.get_running_loop().create_future()
-        self._transport: Any  # of asyncio, or of uvloop
+        self._transport: Any  # an asyncio or uvloop transport
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport
 
     def ask(self, request: bytes) -> "Future[bytes]":
-        """Send a request; the result is the whole answer, or of a watch that it has begun."""
+        """Send a request, and return a future for the whole response, or for the confirmation of a new watch."""
         self._answer = asyncio.get_running_loop().create_future()
         self._received = b""
         self._transport.write(request)
@@ -62,20 +66,22 @@ class HttpLink(asyncio.Protocol):
     def connection_lost(self, error: Exception | None) -> None:
         if not self._answer.done():
             self._answer.set_exception(error or ConnectionError("the server has hung up"))
-            self._answer.exception()  # or asyncio complains when nobody waits for it
+            self._answer.exception()  # mark the exception as retrieved, or asyncio logs it if nobody awaits it
 
 
 class GrpcLink(asyncio.Protocol):
-    """A connection with any number of calls at a time. It reads no more of HTTP/2 than where each answer ends, and so
-    costs the machine little."""
+    """A minimal gRPC client connection that multiplexes any number of calls.
+
+    To use little CPU time, it parses only enough of HTTP/2 to find the end of each response.
+    """
 
     DATA = 0
     HEADERS = 1
     SETTINGS = 4
     HELLO = (
         b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-        b"\0\0\6\4\0\0\0\0\0\0\4\x7f\xff\xff\xff"  # any answer may be as long as it likes,
-        b"\0\0\4\x08\0\0\0\0\0\x7f\0\0\0"  # and all together
+        b"\0\0\6\4\0\0\0\0\0\0\4\x7f\xff\xff\xff"  # SETTINGS: the maximum flow-control window for each stream
+        b"\0\0\4\x08\0\0\0\0\0\x7f\0\0\0"  # WINDOW_UPDATE: a huge window for the whole connection
     )
 
     def __init__(self) -> None:
@@ -90,7 +96,7 @@ class GrpcLink(asyncio.Protocol):
         self._transport.write(self.HELLO)
 
     def ask(self, request: tuple[bytes, bytes]) -> "Future[bytes]":
-        """Send a request, as `grpc_request` makes it."""
+        """Send a request built by `grpc_request`, and return a future that completes with the call."""
         id_ = self._next.to_bytes(4, "big")
         self._next = self._next + 2
         head, body = request
@@ -123,11 +129,11 @@ class GrpcLink(asyncio.Protocol):
         self._received = data[at:]
 
     def _hear(self, id_: int) -> None:
-        """A message of this call has come."""
+        """Handle a DATA frame on the stream `id_`. Subclasses may override this hook."""
 
 
 class WatchLink(GrpcLink):
-    """A connection with so many watches of one key, each a call of its own."""
+    """A gRPC connection with many watches on the same key, each on its own stream."""
 
     KEY = b"watched"
 
@@ -138,7 +144,7 @@ class WatchLink(GrpcLink):
         self._heard: Future[bytes]
 
     async def watch(self) -> None:
-        """Begin all of them."""
+        """Create all watches, and wait until the server has confirmed them."""
         create = bytes([10, len(self.KEY)]) + self.KEY
         head, body = grpc_request("Watch", create, service=b"Watch")
         self._expect()
@@ -156,7 +162,7 @@ class WatchLink(GrpcLink):
         self._missing, self._heard = self._watches, asyncio.get_running_loop().create_future()
 
     def ask(self, request: tuple[bytes, bytes]) -> "Future[bytes]":
-        """Put the key; the result is there when all have heard."""
+        """Send a put, and return a future that completes when every watch has reported the change."""
         self._expect()
         super().ask(request)
         return self._heard
@@ -169,7 +175,11 @@ class WatchLink(GrpcLink):
 
 
 def grpc_request(method: str, *fields: bytes, stale: bool = False, service: bytes = b"KV") -> tuple[bytes, bytes]:
-    """A call as it travels: its headers, and its message, whose first fields these are."""
+    """Encode a gRPC call, and return its HTTP/2 header block and its message.
+
+    Args:
+        fields: The values of the protobuf fields 1, 2 and so on.
+    """
     path = b"/etcdserverpb." + service + b"/" + method.encode()
     head = b"\x83\x86\4" + bytes([len(path)]) + path + b"\1\x09" + LOOPBACK.encode()
     for name, value in ((b"content-type", b"application/grpc"), (b"te", b"trailers")):
@@ -180,7 +190,7 @@ def grpc_request(method: str, *fields: bytes, stale: bool = False, service: byte
 
 
 def request(path: str, **fields: object) -> bytes:
-    """A call, as it travels."""
+    """Encode a call to etcd's JSON API as an HTTP/1.1 request."""
     body = json.dumps(
         {name: b64encode(value).decode() if isinstance(value, bytes) else value for name, value in fields.items()}
     )
@@ -191,7 +201,7 @@ def request(path: str, **fields: object) -> bytes:
 
 
 async def main(job: BenchJob, watches: int, form: str) -> Figures:
-    """Do the job, and tell what it found."""
+    """Run the job, and return the measurements."""
     is_grpc = form == "grpc"
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))

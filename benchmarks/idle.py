@@ -1,6 +1,6 @@
-"""A process that keeps sessions open and does nothing with them, until its stdin ends: `idle SERVERS COUNT [apart]`.
+"""A helper process that holds idle sessions open until stdin is closed. Usage: `idle SERVERS COUNT [apart]`.
 
-They share their connections, or have one each, apart.
+By default the sessions share their connections. With `apart`, each session has its own connection.
 """
 
 import asyncio
@@ -12,12 +12,12 @@ from copycat.client import CopycatClient
 from copycat.io.transport.tcp import TcpTransport
 from copycat.util.loop_thread import new_event_loop
 
-CHUNK = 100  # sessions that register at once
+CHUNK = 100  # the number of sessions that are opened concurrently
 TIMEOUT_S = 120.0
 
 
 async def main(servers: str, count: int, *, is_apart: bool) -> None:
-    """Keep them; servers take turns in being the first that is dialled."""
+    """Open `count` sessions, spread over the servers, and keep them open until stdin is closed."""
     async with AsyncExitStack() as stack:
         for start in range(0, count, CHUNK):
             transports = [TcpTransport() if is_apart else None for _ in range(min(CHUNK, count - start))]
@@ -29,7 +29,7 @@ async def main(servers: str, count: int, *, is_apart: bool) -> None:
                 stack.push_async_exit(client)
         print(READY, flush=True)
         await asyncio.to_thread(sys.stdin.read)
-        stack.pop_all()  # the process ends, and nobody waits for so many farewells
+        stack.pop_all()  # exit without closing the sessions, because closing so many is slow
 
 
 if __name__ == "__main__":

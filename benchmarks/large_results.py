@@ -1,9 +1,10 @@
-"""The largest result that each kind of request can ask for: a member's peak memory, and the time to the answer.
+"""Measure peak server memory and response time for the largest result of each type of request.
 
     python -m benchmarks.large_results [WORD]
 
-Each case starts a new cluster whose members may take 1 GiB, stores a few megabytes, and sends requests that ask for
-far more. WORD selects the cases that have it in their names. It needs Linux, uvicorn and h2, and prints a table.
+Each case starts a new cluster whose members are limited to 1 GiB, stores a few megabytes, and sends requests whose
+results are far larger. WORD selects the cases whose names contain it. The program needs Linux, uvicorn and h2, and
+prints a table.
 """
 
 import argparse
@@ -63,7 +64,7 @@ class Repeater(StateMachine, name="benchmarks.repeater"):
 
 
 class CappedCluster(LocalCluster):
-    """Three members that may take MEMORY_CAP each. Member "a" has a port for etcd's clients."""
+    """Three members that are each limited to `MEMORY_CAP` bytes. Member "a" also serves the etcd API."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
@@ -74,12 +75,12 @@ class CappedCluster(LocalCluster):
         return [*super().command(name), "--resources", "benchmarks.large_results:Repeater", *etcd]
 
     def cap(self) -> None:
-        """Apply the cap to the running members."""
+        """Apply the memory limit to the running members."""
         for name in self.started:
             resource.prlimit(self.process_id(name), resource.RLIMIT_DATA, (MEMORY_CAP, MEMORY_CAP))
 
     def peak_bytes(self) -> int | None:
-        """Return the largest peak of resident memory among the members, or None if one has ended."""
+        """Return the highest peak resident memory among the members, or None if a member has exited."""
         peaks = []
         for name in self.started:
             _, found, rest = Path(f"/proc/{self.process_id(name)}/status").read_text().partition("VmHWM:")
@@ -91,7 +92,7 @@ class CappedCluster(LocalCluster):
 
 @dataclass(frozen=True)
 class Setting:
-    """What a case works with. `stack` closes further clients."""
+    """The cluster and client that a case uses. A case registers any additional clients with `stack`."""
 
     cluster: CappedCluster
     client: CopycatClient
@@ -115,7 +116,10 @@ async def filled_store(setting: Setting, count: int, size: int) -> EtcdStore:
 
 
 def ranges(request: Callable[[int], RangeRequest], *writes: PutRequest, parts: int = 63) -> TxnRequest:
-    """Return a transaction of `parts` times 64 ranges. The default is about the most that two levels may have."""
+    """Return a nested etcd transaction with `parts` times 64 range requests.
+
+    The default is close to the largest size that two levels of nesting allow.
+    """
     inner = (TxnRequest(success=tuple(request(64 * outer + each) for each in range(64))) for outer in range(parts))
     return TxnRequest(success=(*writes, *inner))
 
@@ -193,7 +197,10 @@ async def etcd_range(read: Callable[[int], int], clients: int, setting: Setting)
 
 
 async def large_map(client: CopycatClient) -> DistributedMap[str, bytes]:
-    """Return a map with one large value. The client has seen only small results, so it sends its largest batches."""
+    """Return a map with one large value, after priming the client to send its largest batches.
+
+    The client adapts its batch size to the size of past results, so it first receives many small results.
+    """
     values = await client.create("map", DistributedMap[str, bytes])
     await values.put_if_absent("large", VALUE)
     for _ in range(12):
@@ -268,11 +275,11 @@ CASES: dict[str, tuple[str, Callable[[Setting], Awaitable[Request]]]] = {
     "your method returns one value 10,000 times": ("10 GB", own_machine),
     "one message for 1,000 handles of a session": ("1 GB", listeners),
 }
-"""For each case, the size that it asks for, and a function that stores its data and returns the request."""
+"""For each case, the size of the requested result, and a function that stores the data and returns the request."""
 
 
 async def measure(prepare: Callable[[Setting], Awaitable[Request]]) -> tuple[str, str, float]:
-    """Run a case in a new cluster. Returns the answer, the peak memory and the seconds to the answer."""
+    """Run a case in a new cluster, and return its outcome, the peak memory and the response time in seconds."""
     with TemporaryDirectory(prefix="copycat-benchmark-") as directory:
         cluster = CappedCluster(Path(directory))
         try:
@@ -290,7 +297,7 @@ async def measure(prepare: Callable[[Setting], Awaitable[Request]]) -> tuple[str
                 except (CopycatError, OSError) as error:
                     answer = f"`{getattr(error, 'kind', type(error).__name__)}`"
                 seconds = time.perf_counter() - began
-                await asyncio.sleep(1)  # followers apply a command after the leader has answered
+                await asyncio.sleep(1)  # followers apply a command after the leader has responded
                 peak = cluster.peak_bytes()
             return answer, "a member ended" if peak is None else f"{peak // MIB} MiB", seconds
         finally:

@@ -1,6 +1,6 @@
-"""What a cluster takes over a long life: disk, memory, a start, and what snapshots and members left behind cost others.
+"""Measure a cluster under sustained writes: disk use, memory, restart time, and the cost of snapshots and catch-up.
 
-The bound on the disk is that of docs/how-to/limit-disk-and-memory.md.
+The bound on disk use is the one given in docs/how-to/limit-disk-and-memory.md.
 """
 
 import asyncio
@@ -45,7 +45,7 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
 
 
 class Life:
-    """One cluster, that is written to all the time."""
+    """The cases of the `life` benchmark, which share one cluster that receives puts continuously."""
 
     def __init__(self, options: Options, servers: Servers) -> None:
         self._options = options
@@ -55,7 +55,10 @@ class Life:
         self._away = ""
 
     async def live_long(self) -> Figures:
-        """Windows of puts, with and without a snapshot in them, until there were enough; then a server starts again."""
+        """Send `COMMANDS` puts, and then time the restart of a follower.
+
+        The puts are measured in time windows, so that windows with and without a snapshot can be compared.
+        """
         sampling = asyncio.ensure_future(self._sample())
         windows: dict[bool, list[Figures]] = {True: [], False: []}
         try:
@@ -80,7 +83,7 @@ class Life:
         }
 
     async def leave_behind(self) -> Figures:
-        """A follower is killed, and misses so many."""
+        """Kill a follower, and measure throughput while it misses `MISSED_COMMANDS` puts."""
         leader = await self._servers.leader()
         self._away = next(name for name in self._servers.cluster.members if name != leader)
         self._servers.cluster.kill([self._away])
@@ -92,7 +95,7 @@ class Life:
         return {"per_second": medians(rates)["per_second"]}
 
     async def bring_up(self) -> Figures:
-        """It comes back, and the leader serves on."""
+        """Restart the killed follower under load, and measure throughput and the time it takes to catch up."""
         level: list[asyncio.Future[float]] = []
 
         def come_back() -> None:
@@ -110,26 +113,29 @@ class Life:
         return await self._servers.load(wanted, begin=begin)
 
     async def _snapshots(self) -> dict[str, object]:
-        """The newest of each member."""
+        """Return the index of each member's newest snapshot."""
         answers = await self._servers.cluster.answers()
         return {name: answer.get("snapshot_index") for name, answer in answers.items()}
 
     async def _sample(self) -> None:
-        """Look at disk and memory now and then."""
+        """Sample disk and memory use periodically, and record their peaks."""
         while True:
             self._disk_bytes = max(self._disk_bytes, *map(size_of, self._servers.data))
             self._memory = max(self._memory, resident(self._servers.process_ids) or 0)
             await asyncio.sleep(SAMPLE_SECONDS)
 
     def _bound(self) -> int:
-        """3 × live + 2 × log + 2 segments, with the newest snapshot for what lives."""
+        """Return the documented bound on disk use, in bytes: 3 × live data + 2 × log + 2 segments.
+
+        The size of the largest snapshot serves as an estimate of the live data.
+        """
         live = max(
             max((path.stat().st_size for path in each.glob(SNAPSHOTS)), default=0) for each in self._servers.data
         )
         return 3 * live + 2 * SEGMENT_BYTES + 2 * SEGMENT_BYTES
 
     async def _start_again(self) -> float:
-        """Seconds from starting a follower to its following the leader, with all that is committed applied."""
+        """Restart a follower, and return the seconds until it follows the leader and has applied the committed log."""
         leader = await self._servers.leader()
         name = next(name for name in self._servers.cluster.members if name != leader)
         self._servers.cluster.kill([name])
@@ -155,7 +161,7 @@ class Life:
 
 
 def size_of(directory: Path) -> int:
-    """Of its files, in bytes; one may go meanwhile."""
+    """Return the total size of the files in a directory, in bytes. Files that are deleted meanwhile are skipped."""
     total = 0
     for path in directory.iterdir():
         try:

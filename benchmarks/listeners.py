@@ -1,4 +1,7 @@
-"""A process that listens to a topic with many sessions, and tells how soon it heard: `listeners [ADDRESSES, COUNT]`."""
+"""A helper process that subscribes to a topic with many sessions, and reports the delivery latency.
+
+Its only argument is the JSON array `[ADDRESSES, COUNT]`.
+"""
 
 import asyncio
 import json
@@ -14,7 +17,7 @@ from copycat.util.loop_thread import new_event_loop
 
 
 class Listener:
-    """One session's ears."""
+    """Records the latency of the messages that one session receives."""
 
     def __init__(self) -> None:
         self.latencies: list[float] = []
@@ -22,7 +25,10 @@ class Listener:
         self.is_over = asyncio.Event()
 
     def hear(self, message: int) -> None:
-        """Note how old it is. Monotonic time is the same in all processes of a host."""
+        """Record the latency of a message, whose value is the monotonic time at which it was published.
+
+        All processes of a host share the same monotonic clock.
+        """
         now = time.monotonic_ns()
         if message == LAST:
             self.is_over.set()
@@ -33,7 +39,7 @@ class Listener:
 
 
 async def main(addresses: list[str], count: int) -> Figures:
-    """Listen until the last message; each session through one of the servers, in turn."""
+    """Subscribe with `count` sessions, spread round-robin over the servers, and listen until the stop message."""
     listeners = [Listener() for _ in range(count)]
     async with AsyncExitStack() as stack:
         for number, listener in enumerate(listeners):

@@ -1,4 +1,4 @@
-"""What a lock costs that nobody else wants, how soon the next in line has it, and how soon after its holder's death."""
+"""Measure locks: an uncontended lock, the hand-off to the next waiter, and the hand-off after the holder is killed."""
 
 import asyncio
 import time
@@ -35,7 +35,7 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
 
 
 async def cycles(options: Options, servers: Servers, count: int) -> Figures:
-    """So many locks of one client, each taken and given back all the time, wanted by nobody else."""
+    """Measure one client that acquires and releases `count` uncontended locks concurrently, in a loop."""
     (leader,) = await servers.addresses("leader")
     async with CopycatClient(leader) as client:
         locks = [await client.create(f"alone-{number}", DistributedLock) for number in range(count)]
@@ -56,7 +56,7 @@ async def cycles(options: Options, servers: Servers, count: int) -> Figures:
 
 
 async def hand_offs(options: Options, servers: Servers, count: int) -> Figures:
-    """One lock that so many sessions stand in line for: from the holder's `unlock` to the next grant."""
+    """Measure the time from `unlock` to the next grant, while `count` sessions contend for one lock."""
     (leader,) = await servers.addresses("leader")
     async with AsyncExitStack() as stack:
         clients = [await stack.enter_async_context(CopycatClient(leader)) for _ in range(count)]
@@ -81,12 +81,12 @@ async def hand_offs(options: Options, servers: Servers, count: int) -> Figures:
 
 
 def killed_holder_case(servers: Servers, session_seconds: float) -> Case:
-    """A holder whose session may be silent for so long is killed: until the next in line is granted the lock."""
+    """Create a case that kills a lock holder whose session timeout is `session_seconds`."""
     return Case(f"holder killed, session of {session_seconds:g} s", lambda: killed_holder(servers, session_seconds))
 
 
 async def killed_holder(servers: Servers, session_seconds: float) -> Figures:
-    """Kill a holder once."""
+    """Kill the process that holds a lock, and measure the time until a waiter acquires the lock."""
     addresses = ",".join(await servers.addresses("all"))
     holder = await spawn("benchmarks.holder", addresses, str(session_seconds), cwd=ROOT)
     try:
@@ -94,7 +94,8 @@ async def killed_holder(servers: Servers, session_seconds: float) -> Figures:
         async with CopycatClient(addresses) as client:
             lock = await client.create("held", DistributedLock)
             grant = lock.lock()
-            await client.exists("held")  # answered behind the claim: the claim stands in line
+            # Requests are processed in order, so the lock request is queued once this query returns.
+            await client.exists("held")
             began = time.perf_counter()
             holder.kill()
             await grant

@@ -1,6 +1,7 @@
-"""Micro-benchmarks: small pieces of code on their own, timed by pyperf in processes of their own.
+"""Support for micro-benchmarks, which time small pieces of code with pyperf in separate processes.
 
-Each module of them is a program, too: `python -m benchmarks.wire --case "decode 256 puts"` takes pyperf's own options.
+Each micro-benchmark module can also be run directly, and accepts pyperf's options: `python -m benchmarks.wire --case
+"decode 256 puts"`.
 """
 
 import asyncio
@@ -26,14 +27,19 @@ TINY = ("--debug-single-value",)
 
 @dataclass(frozen=True, slots=True)
 class Timer:
-    """What is timed: `make` prepares and returns a function, each call of which does the thing `count` times."""
+    """One case of a micro-benchmark.
+
+    Attributes:
+        setup: Prepares the case, and returns the function to time.
+        count: The number of operations that each call of that function performs.
+    """
 
     make: Callable[[], Callable[[], Any]]
     count: int = 1
 
 
 def micro(name: str, question: str, timers: Mapping[str, Timer]) -> Benchmark:
-    """The benchmark of a module's timers."""
+    """Create a benchmark that has one case for each of `timers`."""
 
     @asynccontextmanager
     async def prepare(options: Options) -> AsyncIterator[Plan]:
@@ -51,7 +57,7 @@ def micro(name: str, question: str, timers: Mapping[str, Timer]) -> Benchmark:
 
 
 async def measure(options: Options, module: str, timer: str) -> Figures:
-    """Have pyperf time it; the median of what its processes found."""
+    """Time one case with pyperf in a subprocess, and return the median in microseconds."""
     import pyperf
 
     with tempfile.TemporaryDirectory(dir=options.directory) as directory:
@@ -71,7 +77,7 @@ async def measure(options: Options, module: str, timer: str) -> Figures:
 
 
 def time_with_pyperf(module: str, timers: Mapping[str, Timer]) -> None:
-    """The program of a module: times the case named, or all."""
+    """Run a micro-benchmark module as a program: time the case given by `--case`, or else all cases."""
     import pyperf
 
     def pass_on(command: list[str], given: Any) -> None:
@@ -87,7 +93,7 @@ def time_with_pyperf(module: str, timers: Mapping[str, Timer]) -> None:
 
 
 def timed(loops: int, timer: Timer) -> float:
-    """Seconds for so many calls, without what prepares them."""
+    """Return the seconds that `loops` calls take, excluding the setup."""
     call = timer.make()
     began = time.perf_counter()
     for _ in range(loops):

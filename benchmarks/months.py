@@ -1,10 +1,11 @@
-"""Months of a shop in two hours: `python -m benchmarks.months`. What the members take must stay as it is.
+"""Simulate months of an online shop in two hours, and check that resource use does not grow.
 
-For each order a lock, a map and a queue are made, used and deleted. Entries end, clients come and go, snapshots and
-backups are taken, and one member after the other is restarted. `--share 0.1` does a tenth of everything, in a tenth of
-the time. The exit status is 1 if a figure of the last tenth is more than 10 % above that of the second tenth.
+Run it with `python -m benchmarks.months`. Each order creates, uses and deletes a lock, a map and a queue. Meanwhile
+entries expire, clients connect and disconnect, snapshots and backups are taken, and the members are restarted in turn.
+`--share 0.1` does a tenth of the work in a tenth of the time. The exit status is 1 if any metric is more than 10 %
+higher in the last tenth of the run than in the second tenth.
 
-A restart frees what a member has leaked outside its state. One client lives through it all, and is shown, too.
+A restart frees any memory that a member has leaked outside its state. One client runs throughout, and is measured too.
 """
 
 import asyncio
@@ -37,8 +38,8 @@ ORDERS = 300_000
 BACKUPS = 500
 RESTARTS = 100
 SECONDS = 2 * 60 * 60
-AT_ONCE = 25  # orders, of one client
-LOG_SIZE = "512KiB"  # between two snapshots: with those for backups there are about 1,000
+AT_ONCE = 25  # concurrent orders per client
+LOG_SIZE = "512KiB"  # log growth between snapshots; including those for backups, about 1,000 are taken
 RECEIPT_SECONDS = 20
 SAMPLES = 100
 GROWTH_MAX = 1.1
@@ -55,21 +56,21 @@ PANEL_STEP = 130
 LEGEND = 170
 
 Curves = Mapping[str, Sequence[tuple[int, float]]]
-"""By name: after how many orders it was how much."""
+"""The samples of each metric by name, as pairs of (orders completed, value)."""
 
 
 class Members(LocalCluster):
-    """Three that take snapshots often."""
+    """A three-member cluster that takes snapshots frequently."""
 
     def command(self, name: str) -> list[str]:
         return [*super().command(name), "--snapshot-log-size", LOG_SIZE]
 
 
 class Shop:
-    """The load, and what is measured.
+    """Generates the shop's workload, and records the metrics.
 
     Args:
-        client: the one that stays.
+        client: The long-lived client, which stays connected for the whole run.
     """
 
     def __init__(self, cluster: LocalCluster, client: CopycatClient, orders: int) -> None:
@@ -78,11 +79,15 @@ class Shop:
         self._cluster = cluster
         self._client = client
         self._orders = orders
-        self._snapshots: dict[str, int] = {}  # the newest of each member
+        self._snapshots: dict[str, int] = {}  # the index of each member's newest snapshot
         self._progress = asyncio.Condition()
 
     async def run(self) -> None:
-        """Raises CopycatError if any call fails."""
+        """Process all orders, while taking backups and restarting members.
+
+        Raises:
+            CopycatError: If any call fails.
+        """
         work = [asyncio.ensure_future(each) for each in (self._sell(), self._operate())]
         try:
             await asyncio.gather(*work)
@@ -91,7 +96,10 @@ class Shop:
                 each.cancel()
 
     async def _sell(self) -> None:
-        """Orders at a steady pace; every other time those of a new client. In between, time a put."""
+        """Submit batches of orders at a steady rate, and time a few puts between batches.
+
+        Every second batch uses a new client.
+        """
         began = time.monotonic()
         puts = list[float]()
         probe = await self._client.create("probe", DistributedMap[int, int])
@@ -116,12 +124,13 @@ class Shop:
                 self._sample()
 
     async def _operate(self) -> None:
-        """Backups, and restarts in between."""
+        """Take backups at regular intervals, and restart a member after some of them."""
         names = list(self._cluster.members)
         every = ORDERS // BACKUPS
         for due in range(every // 2, self._orders, every):
             async with self._progress:
-                await self._progress.wait_for(lambda due=due: self.counts["orders"] >= due)  # type: ignore[misc]  # bound now
+                # The default argument binds the current value.
+                await self._progress.wait_for(lambda due=due: self.counts["orders"] >= due)  # type: ignore[misc]
             await self._count_snapshots()
             await self._client.backup(self._cluster.directory / "backup", force=True)
             self.counts["backups"] += 1
@@ -136,7 +145,7 @@ class Shop:
                 self.counts["snapshots"] += 1
 
     async def _restart(self, name: str) -> None:
-        """As an operator does it: a leader hands over first."""
+        """Restart a member gracefully with SIGTERM, so that a leader first transfers its leadership."""
         cluster = self._cluster
         process_id = self._cluster.process_id(name)
         index = max(answer.get("commit_index", 0) for answer in (await cluster.answers()).values())
@@ -150,7 +159,7 @@ class Shop:
         self.counts["restarts"] += 1
 
     def _sample(self) -> None:
-        """Of the members the median: one may just be starting."""
+        """Record memory use and file counts. Use the median over the members, because one of them may be restarting."""
         cluster = self._cluster
         own = os.getpid()
         process_ids = [cluster.process_id(name) for name in cluster.members]
@@ -171,10 +180,10 @@ class Shop:
 
 
 async def serve(client: CopycatClient, first: int, mode: PersistenceMode) -> None:
-    """Some orders at once.
+    """Process a batch of orders concurrently, starting with order number `first`.
 
     Args:
-        mode: of what the client notes of itself.
+        mode: The persistence mode of the marker entry that the client writes once per batch.
     """
     receipts = await client.create("receipts", DistributedMap[int, bytes])
     await receipts.put(-1 - first, b"", ttl=RECEIPT_SECONDS, mode=mode)
@@ -186,7 +195,7 @@ async def serve(client: CopycatClient, first: int, mode: PersistenceMode) -> Non
             client.create(f"orders/{number}/steps", DistributedQueue[str]),
         )
         async with lock.hold():
-            listening = lines.on_remove(lambda _: None)  # until the map is deleted
+            listening = lines.on_remove(lambda _: None)  # stays registered until the map is deleted
             await asyncio.gather(listening, lines.put("tea", 2, ttl=3600), steps.put("pack"))
             async with steps.take():
                 await receipts.put(number, bytes(100), ttl=RECEIPT_SECONDS)
@@ -196,7 +205,7 @@ async def serve(client: CopycatClient, first: int, mode: PersistenceMode) -> Non
 
 
 def descriptors(process_id: int) -> int:
-    """How many files a process has open; 0 if it has just ended."""
+    """Return the number of open file descriptors of a process, or 0 if the process has just exited."""
     try:
         return len(os.listdir(f"/proc/{process_id}/fd"))
     except (FileNotFoundError, PermissionError):
@@ -204,14 +213,17 @@ def descriptors(process_id: int) -> int:
 
 
 def early_and_late(curve: Sequence[tuple[int, float]], orders: int) -> tuple[float, float]:
-    """The medians of the second tenth and of the last one; where these have few points, of three from there on."""
+    """Return a metric's median over the second tenth of the run, and over the last tenth.
+
+    Each median uses at least three samples if possible, even if a tenth of the run has fewer.
+    """
     count = max(3, len(curve) // 10)
     later = [value for at, value in curve if at > orders / 10] or [curve[-1][1]]
     return statistics.median(later[:count]), statistics.median(later[-count:])
 
 
 def draw(title: str, curves: Curves, orders: int) -> str:
-    """A panel for each of PANELS, one below the other, over the orders."""
+    """Draw an SVG chart with one panel for each entry of `PANELS`, and the number of orders on the x axis."""
     parts = []
     right = WIDTH - LEGEND
     for place, (head, names) in enumerate(PANELS.items()):
@@ -236,7 +248,7 @@ def draw(title: str, curves: Curves, orders: int) -> str:
 
 
 def judge(curves: Curves, orders: int) -> tuple[str, list[str]]:
-    """A table of what was early and what late, and the names of the curves that have grown."""
+    """Return a Markdown table of each metric's early and late values, and the names of the metrics that have grown."""
     found = {name: early_and_late(curve, orders) for name, curve in curves.items() if curve}
     rows = [[name, figure(early, 2), figure(late, 2), figure(late / early, 2)] for name, (early, late) in found.items()]
     grown = [name for name, (early, late) in found.items() if late > GROWTH_MAX * early]
@@ -244,7 +256,7 @@ def judge(curves: Curves, orders: int) -> tuple[str, list[str]]:
 
 
 async def live(orders: int, directory: Path) -> Shop:
-    """Serve so many orders with a new cluster."""
+    """Start a new cluster, process `orders` orders, and return the `Shop` with its metrics."""
     cluster = Members(directory)
     try:
         cluster.start()
@@ -258,7 +270,10 @@ async def live(orders: int, directory: Path) -> Shop:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Returns the exit status: 0 nothing has grown, 1 something has or a call failed, 2 wrong usage."""
+    """Run the simulation, and return the exit status.
+
+    The status is 0 if no metric has grown, 1 if a metric has grown or a call failed, and 2 for wrong usage.
+    """
     parser = ArgumentParser(prog="python -m benchmarks.months", description=__doc__)
     parser.add_argument("--share", type=positive_number, default=1.0, help="of all orders, backups and restarts (1)")
     parser.add_argument("--out", type=Path, default=Path("build/benchmarks"), help="where months.svg goes")
@@ -267,7 +282,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         parser.error("this system does not tell what a process takes: run it on Linux")
     orders = max(1, round(given.share * ORDERS / AT_ONCE)) * AT_ONCE
     given.out.mkdir(parents=True, exist_ok=True)
-    logging.getLogger("copycat.resource.subscription").setLevel(logging.ERROR)  # it warns of each deleted map
+    logging.getLogger("copycat.resource.subscription").setLevel(logging.ERROR)  # it logs a warning for each deleted map
     began = time.monotonic()
     with tempfile.TemporaryDirectory(prefix="copycat-months-") as directory:
         try:

@@ -1,7 +1,7 @@
-"""One client process of another system: the same operations, through the client library its users have.
+"""A client process that runs a benchmark job against etcd or ZooKeeper, using their usual Python libraries.
 
-`peer_client SYSTEM JOB` does a job of `copycat.cli.bench_client`, of one session. Whatever the library returns becomes
-a future, so that the very same load keeps so many operations under way.
+`peer_client SYSTEM JOB` runs a job of `copycat.cli.bench_client` in one session. Each library call is wrapped in a
+future, so the load generator that is used for Copycat can keep the same number of operations in flight.
 """
 
 import asyncio
@@ -21,18 +21,18 @@ from copycat.util.tasks import TaskOwner
 
 
 class Store(Protocol):
-    """What is asked of a system."""
+    """The operations that the benchmark performs on etcd or ZooKeeper."""
 
     def put(self, key: str, value: bytes) -> "Future[Any]": ...
 
     def get(self, key: str) -> "Future[Any]": ...
 
     def cycle(self) -> "Future[Any]":
-        """Take a lock that nobody else wants, and give it back."""
+        """Acquire and release an uncontended lock."""
 
 
 class EtcdStore:
-    """aetcd, whose calls are coroutines."""
+    """An adapter for the etcd client aetcd, whose calls are coroutines."""
 
     def __init__(self, client: Any, job: BenchJob, tasks: TaskOwner) -> None:
         self._client = client
@@ -58,7 +58,7 @@ class EtcdStore:
 
 
 class ZooKeeperStore:
-    """kazoo, whose calls are made in one thread and answered in another."""
+    """An adapter for the ZooKeeper client kazoo, which delivers its results in a separate thread."""
 
     def __init__(self, client: Any) -> None:
         self._client = client
@@ -87,7 +87,7 @@ class ZooKeeperStore:
 
 
 def settle(future: "Future[Any]", result: Any) -> None:
-    """What a call of kazoo's came to, told on the loop."""
+    """Copy the result or exception of a kazoo call to `future`. This must run on the event loop."""
     if result.exception is not None:
         future.set_exception(result.exception)
     else:
@@ -96,7 +96,7 @@ def settle(future: "Future[Any]", result: Any) -> None:
 
 @asynccontextmanager
 async def etcd(job: BenchJob, keys: list[str], value: bytes) -> AsyncIterator[Store]:
-    """A client of etcd; when it gets, its keys exist."""
+    """Connect to etcd and yield the store. For a job that reads, write the keys first."""
     import aetcd
 
     host, _, port = job.members.rpartition(":")
@@ -113,7 +113,7 @@ async def etcd(job: BenchJob, keys: list[str], value: bytes) -> AsyncIterator[St
 
 @asynccontextmanager
 async def zookeeper(job: BenchJob, keys: list[str], value: bytes) -> AsyncIterator[Store]:
-    """A client of ZooKeeper, whose nodes exist."""
+    """Connect to ZooKeeper, create the nodes for `keys` if they are missing, and yield the store."""
     from kazoo.client import KazooClient
 
     client = KazooClient(hosts=job.members)
@@ -129,7 +129,7 @@ async def zookeeper(job: BenchJob, keys: list[str], value: bytes) -> AsyncIterat
 
 
 async def in_chunks(keys: list[str], start: Callable[[str], "Future[Any]"]) -> None:
-    """Do something with every key, many at once."""
+    """Call `start` for every key, and await the resulting futures one chunk at a time."""
     for at in range(0, len(keys), CHUNK):
         await asyncio.gather(*map(start, keys[at : at + CHUNK]))
 
@@ -138,7 +138,7 @@ STORES = {ETCD.name: etcd, ZOOKEEPER.name: zookeeper}
 
 
 async def work(system: str, job: BenchJob) -> Figures:
-    """Prepare, say READY, wait for GO, and measure."""
+    """Connect, print READY, wait for GO on stdin, and then run the job and return its measurements."""
     keys = [f"{job.client}-{number}" for number in range(job.keys)]
     value = random.Random(job.client).randbytes(job.value_bytes)
     async with STORES[system](job, keys, value) as store:
@@ -146,7 +146,7 @@ async def work(system: str, job: BenchJob) -> Figures:
 
 
 def start_of(store: Store, job: BenchJob, keys: list[str], value: bytes) -> Start:
-    """What starts one operation."""
+    """Return a function that starts one operation of the job."""
     chance, count = random.Random(job.client), len(keys)
     if job.kind == "cycle":
         return store.cycle

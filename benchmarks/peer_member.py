@@ -1,8 +1,8 @@
-"""One member of PySyncObj, a library without servers: `peer_member OWN OTHERS JOURNAL JOB`.
+"""One member of a cluster of PySyncObj, an embedded Raft library. Usage: `peer_member OWN OTHERS JOURNAL JOB`.
 
-It says "leader" or "follower" once there is a leader. The one that reads WORK then does the job of
-`copycat.cli.bench_client`, puts only, in its own process: that is how the library is used. It writes a journal, but
-has no setting that makes it wait for the disk.
+The process prints "leader" or "follower" once a leader is elected. If it then reads WORK from stdin, it runs JOB, a
+put-only job of `copycat.cli.bench_client`. The job runs inside the member's process, because that is how the library is
+used. PySyncObj writes a journal, but has no setting that makes it wait for the disk.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ POLL_S = 0.05
 
 
 class Members:
-    """This member's copy of a dict, and its part in the cluster."""
+    """A PySyncObj member with a replicated dict."""
 
     def __init__(self, own: str, others: list[str], journal: str) -> None:
         from pysyncobj import SyncObj, SyncObjConf
@@ -36,7 +36,7 @@ class Members:
         self._loop = asyncio.get_running_loop()
 
     async def role(self) -> str:
-        """Once there is a leader that all the others are connected to, whether it is this member."""
+        """Wait until the cluster has a leader and this member is ready, and return "leader" or "follower"."""
         while True:
             status = self._member.getStatus()
             leader = status["leader"]
@@ -45,14 +45,14 @@ class Members:
             await asyncio.sleep(POLL_S)
 
     def put(self, key: str, value: bytes) -> "Future[Any]":
-        """Set a key; the future is done once a majority has it."""
+        """Set a key, and return a future that completes when a quorum has the write."""
         future: Future[Any] = self._loop.create_future()
         self._values.set(key, value, callback=lambda _, error: self._loop.call_soon_threadsafe(settle, future, error))
         return future
 
 
 def settle(future: "Future[Any]", error: Any) -> None:
-    """What a call came to, told on the loop; 0 is success."""
+    """Complete `future` from a PySyncObj error code, where 0 means success. This must run on the event loop."""
     if error:
         future.set_exception(RuntimeError(f"PySyncObj failed with {error}"))
     else:
@@ -60,7 +60,7 @@ def settle(future: "Future[Any]", error: Any) -> None:
 
 
 async def main(own: str, others: list[str], journal: str, job: BenchJob) -> Figures | None:
-    """Be a member; work when told so, until stdin ends otherwise."""
+    """Run the member, and run the job if WORK arrives on stdin. Return None if stdin is closed first."""
     members = Members(own, others, journal)
     print(await members.role(), flush=True)
     heard = await asyncio.to_thread(sys.stdin.readline)

@@ -1,5 +1,8 @@
-"""Clusters of three of other systems, on loopback with real disks, as their packages start them: with their own flush
-settings, which are to wait for the disk. PySyncObj is a library: its members are in `peer_member`."""
+"""Start three-member clusters of etcd and ZooKeeper on loopback, with real disks.
+
+Both keep their default durability settings, which sync each write to disk. PySyncObj is a library without servers, and
+is run by `peer_member`.
+"""
 
 import asyncio
 import importlib.util
@@ -26,7 +29,13 @@ MEMBERS = 3
 
 @dataclass(frozen=True, slots=True)
 class Peer:
-    """Another system. `package` is what its servers need from outside Python, `library` the client's module."""
+    """Another system that Copycat is compared with.
+
+    Attributes:
+        library: The module name of its Python client.
+        package: The Debian package that provides its servers.
+        programs: The executables and files that its servers need.
+    """
 
     name: str
     library: str
@@ -34,7 +43,7 @@ class Peer:
     programs: tuple[str, ...]
 
     def missing(self) -> str | None:
-        """Why it cannot be measured here, as a sentence; None when it can."""
+        """Return a sentence that explains why this system cannot be measured on this machine, or None if it can."""
         if importlib.util.find_spec(self.library) is None:
             return f"{self.name} was left out: {self.library} is not installed (`pip install -e '.[peers]'`)."
         absent = [each for each in self.programs if shutil.which(each) is None and not Path(each).exists()]
@@ -51,7 +60,7 @@ PEERS = (ETCD, ZOOKEEPER, PYSYNCOBJ)
 
 @dataclass(frozen=True, slots=True)
 class PeerCluster:
-    """A cluster that runs: where clients connect, and its processes, by member."""
+    """A running etcd or ZooKeeper cluster: its client addresses, and the process ID of each member."""
 
     addresses: list[str]
     process_ids: dict[str, int]
@@ -59,7 +68,7 @@ class PeerCluster:
 
 @asynccontextmanager
 async def running(peer: Peer, options: Options) -> AsyncIterator[PeerCluster]:
-    """Three members of etcd or ZooKeeper that take clients."""
+    """Start three members of etcd or ZooKeeper, and yield the cluster once they accept connections."""
     with tempfile.TemporaryDirectory(prefix=f"{peer.library}-benchmark-", dir=options.directory) as name:
         directory = Path(name)
         clients, commands = (etcd if peer is ETCD else zookeeper)(directory)
@@ -75,13 +84,13 @@ async def running(peer: Peer, options: Options) -> AsyncIterator[PeerCluster]:
 
 
 def start(command: list[str], directory: Path, number: int) -> "subprocess.Popen[bytes]":
-    """Start a member, whose output goes to a file."""
+    """Start a member process, and redirect its output to a log file."""
     with (directory / f"{number}.log").open("wb") as log:
         return subprocess.Popen(command, stdout=log, stderr=log, cwd=directory)
 
 
 def etcd(directory: Path) -> tuple[list[str], list[list[str]]]:
-    """Addresses for clients, and commands that start the members. It flushes every write by default."""
+    """Return the client addresses and the start commands of an etcd cluster. etcd syncs every write by default."""
     ports = free_ports(2 * MEMBERS)
     clients = ports[:MEMBERS]
     others = ports[MEMBERS:]
@@ -102,7 +111,10 @@ def etcd(directory: Path) -> tuple[list[str], list[list[str]]]:
 
 
 def zookeeper(directory: Path) -> tuple[list[str], list[list[str]]]:
-    """Likewise. It flushes every transaction by default (forceSync)."""
+    """Write the configuration of a ZooKeeper cluster, and return its client addresses and start commands.
+
+    ZooKeeper syncs every transaction by default (forceSync).
+    """
     ports = free_ports(3 * MEMBERS)
     clients = ports[:MEMBERS]
     lines = ["tickTime=2000", "initLimit=10", "syncLimit=5", "admin.enableServer=false", "maxClientCnxns=0"]
@@ -124,7 +136,11 @@ def zookeeper(directory: Path) -> tuple[list[str], list[list[str]]]:
 
 
 async def wait_for(addresses: Sequence[str], processes: Sequence[subprocess.Popen[bytes]], directory: Path) -> None:
-    """Until all of these take connections. Raises BenchmarkError."""
+    """Wait until all addresses accept connections.
+
+    Raises:
+        BenchmarkError: If a process exits, or if the wait times out.
+    """
     began = time.monotonic()
     for address in addresses:
         host, _, port = address.rpartition(":")
@@ -141,7 +157,11 @@ async def wait_for(addresses: Sequence[str], processes: Sequence[subprocess.Pope
 
 
 async def leader_of(peer: Peer, addresses: Sequence[str]) -> str:
-    """The address of the leader. Raises BenchmarkError when there is none for long."""
+    """Wait until the cluster has a leader, and return the leader's address.
+
+    Raises:
+        TimeoutError: If there is no leader within `STARTUP_TIMEOUT_S`.
+    """
     async with asyncio.timeout(PATIENCE_S):
         while True:
             for address in addresses:
@@ -151,7 +171,7 @@ async def leader_of(peer: Peer, addresses: Sequence[str]) -> str:
 
 
 async def etcd_leads(address: str) -> bool:
-    """Whether this member says that it leads."""
+    """Return whether the etcd member at `address` reports that it is the leader."""
     import aetcd
 
     host, _, port = address.rpartition(":")
@@ -164,7 +184,7 @@ async def etcd_leads(address: str) -> bool:
 
 
 async def zookeeper_leads(address: str) -> bool:
-    """Likewise."""
+    """Return whether the ZooKeeper server at `address` reports that it is the leader."""
     host, _, port = address.rpartition(":")
     reader, writer = await asyncio.open_connection(host, int(port))
     try:

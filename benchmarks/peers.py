@@ -1,4 +1,4 @@
-"""What other systems do with the same work on the same machine, through the clients that Python programs use."""
+"""Run the same workloads on Copycat, etcd, ZooKeeper and PySyncObj, each through its usual Python client."""
 
 import asyncio.subprocess
 import json
@@ -56,7 +56,7 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
 
 
 def jobs(options: Options) -> dict[str, BenchJob]:
-    """What all are asked to do, by name."""
+    """Return the jobs that every system runs, by case name."""
     some, many = options.pick((64, 1024), (2, 4))
     keys = options.pick(1_000, 10)
     found = {}
@@ -70,7 +70,7 @@ def jobs(options: Options) -> dict[str, BenchJob]:
 
 
 def copycat(name: str, options: Options, servers: Servers, one: BenchJob) -> Case:
-    """Copycat's case."""
+    """Create the case that runs a job on Copycat."""
 
     async def measure_copycat() -> Figures:
         if one.kind == "cycle":
@@ -84,7 +84,7 @@ def copycat(name: str, options: Options, servers: Servers, one: BenchJob) -> Cas
 def client(
     peer: Peer, process_ids: dict[str, int], leader: str, address: str, one: BenchJob
 ) -> Callable[[], Awaitable[Figures]]:
-    """A client process at the leader."""
+    """Return a function that measures a job with one client process connected to the leader of `peer`."""
 
     async def measure_peer() -> Figures:
         arguments = json.dumps({**one.as_dict(), "members": address})
@@ -96,7 +96,7 @@ def client(
 
 
 def members(options: Options, one: BenchJob) -> Callable[[], Awaitable[Figures]]:
-    """Three members of PySyncObj, started for this measurement; the leader works."""
+    """Return a function that starts three PySyncObj members and measures a job that runs in their leader."""
 
     async def measure_members() -> Figures:
         with tempfile.TemporaryDirectory(prefix="pysyncobj-benchmark-", dir=options.directory) as directory:
@@ -115,7 +115,10 @@ def members(options: Options, one: BenchJob) -> Callable[[], Awaitable[Figures]]
 
 
 async def lead(processes: list[asyncio.subprocess.Process]) -> Figures:
-    """Let the member that leads work. Its CPU is the client's, too."""
+    """Run the job in the PySyncObj leader, and return the results.
+
+    The client runs inside the leader's process, so its CPU time is counted as the leader's.
+    """
     roles = [await hear(process) for process in processes]
     if sorted(roles) != sorted([LEADER, *[FOLLOWER] * (MEMBERS - 1)]):
         raise BenchmarkError(f"PySyncObj has not one leader: its members said {roles}")

@@ -1,4 +1,4 @@
-"""Pictures of figures: bars, and lines over a number that grows tenfold. SVG by hand: a page can show it as it is."""
+"""Draw bar charts and logarithmic line charts as plain SVG, which a web page can embed directly."""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -7,8 +7,8 @@ from html import escape
 from copycat.cli.text import figure
 
 WIDTH = 760
-BAR, STEP = 14, 20  # height of a bar, and from one to the next
-LABEL, VALUE = 300, 90  # room for names on the left, for numbers on the right
+BAR, STEP = 14, 20  # the height of a bar, and the distance between rows
+LABEL, VALUE = 300, 90  # space for labels on the left and values on the right
 TOP = 34
 BOTTOM = 12
 PLOT_HEIGHT = 260
@@ -17,7 +17,7 @@ COLOURS = ("#3465a4", "#c4501b", "#4e9a06", "#75507b", "#8f6f00", "#555753")
 
 
 def bars(title: str, values: Sequence[tuple[str, float]], digits: int = 0) -> str:
-    """A bar for each value, from 0."""
+    """Draw a horizontal bar chart with one bar for each (label, value) pair. The axis starts at 0."""
     most = max((value for _, value in values), default=0.0)
     room = WIDTH - LABEL - VALUE
     parts = []
@@ -33,7 +33,10 @@ def bars(title: str, values: Sequence[tuple[str, float]], digits: int = 0) -> st
 
 
 def lines(title: str, series: Mapping[str, Sequence[tuple[float, float]]], digits: int = 0) -> str:
-    """A line for each series of (x, y), y from 0, x tenfold from mark to mark. Every x is above 0."""
+    """Draw a line for each series of (x, y) points.
+
+    The y axis starts at 0. The x axis is logarithmic, so every x must be positive.
+    """
     points = [point for line in series.values() for point in line]
     most = max((y for _, y in points), default=0.0)
     first, last = _decades([x for x, _ in points])
@@ -58,7 +61,7 @@ def lines(title: str, series: Mapping[str, Sequence[tuple[float, float]]], digit
 
 
 def _decades(values: Sequence[float]) -> tuple[int, int]:
-    """The powers of ten below and above all values, one apart at least."""
+    """Return the exponents of the powers of ten that enclose all values. The exponents differ by at least 1."""
     first = math.floor(math.log10(min(values, default=1.0)))
     last = math.ceil(math.log10(max(values, default=1.0)))
     return first, max(last, first + 1)

@@ -1,39 +1,44 @@
-"""Is the machine busy with something else? Waits for a quiet moment, and tells how busy it was."""
+"""Wait until the machine's CPUs are mostly idle before a measurement, and record how busy they were."""
 
 import asyncio
 from collections.abc import Callable
 from pathlib import Path
 
 Reading = tuple[int, int]
-"""Of all CPUs since the start of the system: ticks spent working, and all ticks."""
+"""The busy ticks and the total ticks of all CPUs since boot."""
 
 QUIET_SHARE = 0.25
-"""What may be in use before a measurement: servers that do nothing need a hundredth each."""
+"""The highest CPU utilization at which the machine counts as idle. An idle server uses about 1 %."""
 
 SAMPLE_S = 0.5
 
 
 def read_cpus(path: Path = Path("/proc/stat")) -> Reading | None:
-    """The CPUs now; None where the system does not tell."""
+    """Read the CPU tick counters from /proc/stat, or return None if the file is not available."""
     try:
         first = path.read_text().splitlines()[0]
     except (OSError, IndexError):
         return None
-    # user nice system idle iowait irq softirq steal; the rest is counted in user and nice already.
+    # The fields are user, nice, system, idle, iowait, irq, softirq and steal. Later fields are already included in user
+    # and nice.
     ticks = [int(word) for word in first.split()[1:9]]
     idle = sum(ticks[3:5])
     return sum(ticks) - idle, sum(ticks)
 
 
 def share(before: Reading | None, after: Reading | None) -> float | None:
-    """How much of all CPUs was in use between two readings, from 0 to 1."""
+    """Return the CPU utilization between two readings, from 0 to 1, or None if it is unknown."""
     if before is None or after is None or after[1] <= before[1]:
         return None
     return (after[0] - before[0]) / (after[1] - before[1])
 
 
 class Quiet:
-    """Waits, but no longer than `patience` seconds in all; remembers how busy the machine was found in the end."""
+    """Waits for the machine to become idle, and records the CPU utilization at the end of each wait.
+
+    Args:
+        budget_seconds: The maximum waiting time, summed over all calls of `wait`.
+    """
 
     def __init__(
         self, patience: float, *, sample: float = SAMPLE_S, read: Callable[[], Reading | None] = read_cpus
@@ -44,7 +49,7 @@ class Quiet:
         self.shares: list[float] = []
 
     async def wait(self) -> None:
-        """Until little is in use, or patience has run out."""
+        """Wait until CPU utilization is low, or until the waiting budget is used up."""
         while True:
             before = self._read()
             await asyncio.sleep(self._sample)

@@ -1,4 +1,4 @@
-"""What others notice of a team that writes as fast as it may, with a quota and without."""
+"""Measure how a client that writes as fast as it can slows down other clients, with and without a quota."""
 
 import asyncio
 import sys
@@ -16,18 +16,18 @@ ALONE = "alone"
 LIMITED = "beside a team at its limit"
 FREE = "beside a team without one"
 PATHS = {LIMITED: "limited", FREE: "free"}
-COMMANDS_MAX = 100  # a second, of the first
+COMMANDS_MAX = 100  # per second, on the path that has a quota
 IN_FLIGHT = 64
 
 
 @asynccontextmanager
 async def greedy(servers: str, path: str) -> AsyncIterator[None]:
-    """A process of a team that always wants more."""
+    """Run a process that writes to `path` as fast as it can, for the duration of the context."""
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "benchmarks.greedy", servers, path, stdin=PIPE, stdout=PIPE
     )
     try:
-        await process.stdout.readline()  # type: ignore[union-attr]  # it is a pipe
+        await process.stdout.readline()  # type: ignore[union-attr]  # stdout is a pipe, not None
         yield
     finally:
         process.kill()
@@ -48,7 +48,8 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
             async with greedy(leader, path):
                 return await servers.load(work)
 
-        yield Plan([Case(name, lambda name=name: measure(PATHS.get(name))) for name in (ALONE, LIMITED, FREE)])  # type: ignore[misc]  # mypy infers no lambda with a default
+        # Mypy cannot infer the type of a lambda with a default argument.
+        yield Plan([Case(name, lambda name=name: measure(PATHS.get(name))) for name in (ALONE, LIMITED, FREE)])  # type: ignore[misc]
 
 
 BENCHMARK = Benchmark(

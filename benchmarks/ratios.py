@@ -1,4 +1,4 @@
-"""How Copycat's own paths compare: with the least a write can cost, with one another, and full with empty."""
+"""Compare Copycat's request paths with each other and with a minimal baseline, and a full state with an empty one."""
 
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -63,7 +63,7 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
             return Case(name, measure)
 
         async def measure_full() -> Figures:
-            if not full:  # only now, so that it takes no memory unless it is asked for
+            if not full:  # start this cluster lazily, so that it uses no memory unless the case is selected
                 full.append(await stack.enter_async_context(running(options)))
             (leader,) = await full[0].addresses("leader")
             keys = options.pick(LIVE_KEYS, 1_000)
@@ -103,7 +103,7 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
 
 
 def on(job: BenchJob, address: str) -> BenchJob:
-    """The job at that member."""
+    """Return a copy of `job` that connects to `address`."""
     return BenchJob(**{**job.as_dict(), "members": address})
 
 

@@ -1,4 +1,4 @@
-"""What a get costs at each consistency level, at the leader and at followers, alone and beside writes."""
+"""Measure gets at each consistency level, at the leader and at followers, with and without concurrent writes."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -36,7 +36,11 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
 
 
 def get(options: Options, servers: Servers, level: str, via: str, in_flight: int, *, writing: bool = False) -> Case:
-    """Gets through the leader or a follower; with `writing`, beside another process's puts there."""
+    """Create a case that sends gets to the leader or a follower.
+
+    Args:
+        writing: Whether a second process sends puts to the same member at the same time.
+    """
     place = "leader" if via == "leader" else "follower"
 
     async def measure() -> Figures:
@@ -46,7 +50,7 @@ def get(options: Options, servers: Servers, level: str, via: str, in_flight: int
             return await servers.load(one)
         writes = job(options, address, in_flight=options.pick(WRITES_IN_FLIGHT, 4))
         (read, written), _ = await servers.load_each(one, writes)
-        # What the servers used was for both: neither's share is known.
+        # The servers' CPU time covers both reads and writes, so the cost of a read is unknown.
         unknown = dict.fromkeys(("cpu_us_leader", "cpu_us_follower", "cpu_us_servers"))
         return {**together([read]), **unknown, "writes_per_second": written["count"] / written["seconds"]}
 

@@ -1,4 +1,4 @@
-"""What is left of a run: JSON with all rounds, and a picture; and the page of all."""
+"""Format benchmark results as JSON files, SVG charts and Markdown pages."""
 
 import json
 from collections.abc import Mapping, Sequence
@@ -37,7 +37,7 @@ make bench ARGS=page
 
 
 def write(benchmark: Benchmark, report: Report, directory: Path) -> list[Path]:
-    """Write NAME.json and NAME.svg; returns their paths."""
+    """Write a report to NAME.json and its chart to NAME.svg, and return both paths."""
     directory.mkdir(parents=True, exist_ok=True)
     texts = {
         "json": json.dumps(report, indent=1) + "\n",
@@ -52,7 +52,7 @@ def write(benchmark: Benchmark, report: Report, directory: Path) -> list[Path]:
 
 
 def section(benchmark: Benchmark, report: Report, *, names_machine: bool = True) -> str:
-    """The question, the answer in tables, and how it was found."""
+    """Format a report as Markdown: the benchmark's description, the result tables, and how they were measured."""
     parts = [benchmark.question, table(benchmark.columns, report["results"])]
     if report["ratios"]:
         parts.append(ratio_table(report["ratios"]))
@@ -64,7 +64,7 @@ def section(benchmark: Benchmark, report: Report, *, names_machine: bool = True)
 
 
 def table(columns: Sequence[Column], results: Sequence[Report]) -> str:
-    """The results in Markdown. Columns in which nothing is known are left out."""
+    """Format results as a Markdown table. Columns without any value are omitted."""
     shown = [column for column in columns if any(result.get(column.key) is not None for result in results)]
     rows = [
         [result["case"], *(figure(result.get(column.key), column.digits) for column in shown)] for result in results
@@ -73,7 +73,7 @@ def table(columns: Sequence[Column], results: Sequence[Report]) -> str:
 
 
 def ratio_table(ratios: Sequence[Report]) -> str:
-    """The ratios in Markdown."""
+    """Format ratios as a Markdown table."""
     keys = ("median", "least", "most")
     return markdown_table(
         ["ratio", *keys], [[ratio["ratio"], *(figure(ratio[key], 2) for key in keys)] for ratio in ratios]
@@ -81,20 +81,20 @@ def ratio_table(ratios: Sequence[Report]) -> str:
 
 
 def described(report: Report) -> str:
-    """When and how it was measured."""
+    """Return a sentence with the command, commit, date and number of rounds of a report."""
     at = f" at {report['commit']}" if report["commit"] else ""
     rounds = f"; medians of {report['rounds']} rounds" if report["rounds"] > 1 else ""
     return f"`{report['command']}`{at}, {report['date'].split()[0]}{rounds}."
 
 
 def machine_of(report: Report) -> str:
-    """Where it was measured."""
+    """Describe the machine that produced a report: its CPU count, operating system and Python version."""
     machine = report["machine"]
     return f"{machine['cpus']} CPUs, {machine['system']}, Python {machine['python']}"
 
 
 def draw(benchmark: Benchmark, report: Report) -> str:
-    """The picture, as SVG."""
+    """Draw the chart of a report as SVG."""
     column = benchmark.picture.column
     title = f"{benchmark.name}: {column.head}"
     points = [(result["case"], result.get(column.key)) for result in report["results"]]
@@ -109,7 +109,10 @@ def draw(benchmark: Benchmark, report: Report) -> str:
 
 
 def page(benchmarks: Sequence[Benchmark], directory: Path) -> str:
-    """The page of all reports in `directory`, where it lies, in the order of `benchmarks`."""
+    """Return a Markdown page with all reports in `directory`, in the order of `benchmarks`.
+
+    The page links to the charts by file name, so it must be saved in the same directory.
+    """
     paths = [(benchmark, directory / f"{benchmark.name}.json") for benchmark in benchmarks]
     reports = [(benchmark, json.loads(path.read_text(encoding="utf-8"))) for benchmark, path in paths if path.is_file()]
     if not reports:

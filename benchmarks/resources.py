@@ -1,4 +1,4 @@
-"""What a command of one's own costs, by how it is written: as a method, as a class, or as a number."""
+"""Compare the cost of a user-defined command that is declared as a method, as a class, or by an operation number."""
 
 import statistics
 import time
@@ -27,7 +27,7 @@ class Deposit(Command[int], id=1):
 
 
 class Bank(StateMachine):
-    """Takes deposits in all three ways."""
+    """A state machine that accepts deposits as a method, as a command class and as a numbered operation."""
 
     accounts: dict[str, int]
 
@@ -51,7 +51,7 @@ class Bank(StateMachine):
 
 
 class Accounts(Resource, machine=Bank):
-    """Calls them."""
+    """A client-side resource that sends deposits to `Bank` as a command class or as a numbered operation."""
 
     def deposit(self, name: str, amount: int = 1) -> Future[int]:
         return self.submit(Deposit(name, amount))

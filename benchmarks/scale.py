@@ -1,4 +1,4 @@
-"""How what a put costs grows with the number of keys, of sessions, and of resources."""
+"""Measure how the cost of a put grows with the number of keys, sessions and resources."""
 
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -19,13 +19,13 @@ STEPS: Steps = {
 }
 TINY_STEPS: Steps = {"keys": (20,), "sessions": (2,), "resources": (3,)}
 IN_FLIGHT = 1024
-KEYS = 10_000  # that all resources have together
+KEYS = 10_000  # the total over all resources
 
 MEMORY = Column("mib", "MiB, largest server", 1)
 
 
 class Growing:
-    """One cluster at a time, that grows in one respect: another respect, or a smaller size, begins with a new one."""
+    """Provides the cluster for each step of the benchmark, and reuses it while one dimension keeps growing."""
 
     def __init__(self, options: Options, stack: AsyncExitStack) -> None:
         self.options = options
@@ -34,7 +34,7 @@ class Growing:
         self._crowd: Crowd | None = None
 
     async def crowd(self, respect: str, size: int) -> Crowd:
-        """The cluster for this step."""
+        """Return the cluster for this step. Start a new cluster if the dimension changed or the size did not grow."""
         before, self._now = self._now, (respect, size)
         if self._crowd is None or before[0] != respect or before[1] >= size:
             await self._stack.aclose()
@@ -52,7 +52,10 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
 
 
 def case(growing: Growing, respect: str, size: int) -> Case:
-    """Puts by one session at that size. The sessions beside it do nothing, keys and resources are all written to."""
+    """Create a case that measures puts from one session, with `size` keys, sessions or resources.
+
+    The additional sessions are idle, whereas all keys and all resources receive writes.
+    """
     options = growing.options
 
     async def measure() -> Figures:

@@ -1,4 +1,4 @@
-"""What TLS costs: the same loads on two clusters that stand side by side, one of which speaks it."""
+"""Measure the cost of TLS by running the same workloads on two clusters, one with TLS and one without."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -20,7 +20,7 @@ SECURED = "TLS"
 
 
 class SecuredCluster(LocalCluster):
-    """Servers that speak TLS, each with a certificate of its own."""
+    """A cluster whose servers use TLS, each with its own certificate."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
@@ -28,7 +28,7 @@ class SecuredCluster(LocalCluster):
         make(self._certificates, dict.fromkeys(self.members, Role.MEMBER), datetime.now(UTC), renew=False, hosts={})
 
     def file(self, name: str) -> str:
-        """What this member or user gives as `tls`."""
+        """Return the path of the PEM file that a member or user passes as `tls`."""
         return str(self._certificates / f"{name}.pem")
 
     def command(self, name: str) -> list[str]:
@@ -39,7 +39,6 @@ class SecuredCluster(LocalCluster):
 
 
 def name(kind: str, in_flight: int, way: str) -> str:
-    """Of a case."""
     return f"{kind}, {in_flight:,} in flight, {way}"
 
 

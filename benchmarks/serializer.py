@@ -1,4 +1,4 @@
-"""What encoding and decoding keys and values costs."""
+"""Micro-benchmarks of encoding and decoding keys and values."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -11,7 +11,7 @@ from copycat.io.serializer import Serializer
 
 @dataclass(frozen=True, slots=True)
 class User:
-    """A record of the user's own."""
+    """An example of a user-defined dataclass."""
 
     name: str
     age: int
@@ -23,7 +23,7 @@ DOCUMENT = {"name": "Ann Other", "age": 41, "tags": ["admin", "early"], "score":
 
 
 def make_serializer() -> Serializer:
-    """One that knows User."""
+    """Create a serializer with the `User` class registered."""
     return Serializer().register(User, id=1)
 
 

@@ -1,4 +1,4 @@
-"""What sessions cost that do nothing: CPU, log and memory of the servers."""
+"""Measure the CPU time, log growth and memory that idle sessions cost the servers."""
 
 import asyncio
 import asyncio.subprocess
@@ -17,7 +17,7 @@ ROOT = Path(__file__).parent.parent
 COUNTS = (100, 1_000, 10_000)
 TINY_COUNTS = (3,)
 OF_A_PROCESS = 2_500
-SECONDS_LEAST = 10.0  # several keep-alives of every session
+SECONDS_LEAST = 10.0  # long enough for several keep-alives from every session
 
 CPU_LEADER = Column("percent_leader", "leader, % of a CPU", 1)
 CPU_FOLLOWER = Column("percent_follower", "follower, % of a CPU", 1)
@@ -27,9 +27,13 @@ MEMORY = Column("kib_per_session", "KiB per session, largest server", 1)
 
 
 class Crowd:
-    """Sessions that do nothing, in processes of their own, and the memory of the servers before they came.
+    """A set of idle sessions that run in helper processes.
 
-    They share the connections of their process, or have one each, `is_apart`.
+    Args:
+        separate_connections: Whether each session has its own connection, instead of sharing those of its process.
+
+    Attributes:
+        memory_before: The resident memory of the largest server before any session was opened, in bytes.
     """
 
     def __init__(self, servers: Servers, *, is_apart: bool) -> None:
@@ -40,7 +44,7 @@ class Crowd:
         self.processes: list[asyncio.subprocess.Process] = []
 
     async def grow(self, count: int) -> None:
-        """Let there be so many, at least."""
+        """Open more sessions until there are at least `count`."""
         addresses = ",".join(await self.servers.addresses("all"))
         while self.count < count:
             more = min(count - self.count, OF_A_PROCESS)
@@ -51,13 +55,13 @@ class Crowd:
             self.count += more
 
     async def close(self) -> None:
-        """End them."""
+        """Stop the helper processes."""
         await end(self.processes)
 
 
 @asynccontextmanager
 async def crowd_of(options: Options, *, is_apart: bool = False) -> AsyncIterator[Crowd]:
-    """A cluster of its own, without sessions yet."""
+    """Start a new cluster, and yield an empty set of idle sessions for it."""
     async with running(options) as servers:
         crowd = Crowd(servers, is_apart=is_apart)
         try:
@@ -80,7 +84,7 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
         return Case(f"idle sessions {count:,}", lambda: measure(crowds[0], count, seconds))
 
     async def measure_apart() -> Figures:
-        await stack.aclose()  # the others would take turns on a CPU
+        await stack.aclose()  # stop the other cluster, which would compete for the CPUs
         async with crowd_of(options, is_apart=True) as crowd:
             return await measure(crowd, counts[-1], seconds)
 
@@ -91,7 +95,7 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
 
 
 async def measure(crowd: Crowd, count: int, seconds: float) -> Figures:
-    """Watch the servers for so long."""
+    """Open `count` idle sessions, and measure the servers' resource use for `seconds`."""
     await crowd.grow(count)
     servers = crowd.servers
     leader = await servers.leader()
@@ -107,7 +111,7 @@ async def measure(crowd: Crowd, count: int, seconds: float) -> Figures:
     status = await ask(servers.cluster.members[leader], 5.0)
     if status.get("sessions", 0) < count:
         raise BenchmarkError(f"only {status.get('sessions')} of {count} sessions are open: the others have expired")
-    grown = log_bytes(servers.data[0]) - written  # below 0 when a snapshot has taken the place of what was there
+    grown = log_bytes(servers.data[0]) - written  # negative if a snapshot has compacted the log
     memory = difference(crowd.memory_before, resident(servers.process_ids))
     return {
         "percent_leader": percent(used[leader], took),
@@ -119,7 +123,7 @@ async def measure(crowd: Crowd, count: int, seconds: float) -> Figures:
 
 
 def percent(used: float | None, seconds: float) -> float | None:
-    """Of a CPU."""
+    """Convert CPU seconds used within `seconds` to a percentage of one CPU."""
     return None if used is None else used / seconds * 100
 
 

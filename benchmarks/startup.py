@@ -1,4 +1,4 @@
-"""How long it takes to begin: the import, the first write, a command; and what a replica takes that does nothing."""
+"""Measure startup times (the import, the first write, a shell command) and the memory of an idle replica."""
 
 import asyncio
 import json
@@ -81,7 +81,7 @@ sys.argv[:] = ["copycat", "get", "m", "k", "--members", sys.argv[1]]
 program()
 """,
 }
-"""What a person or a crontab starts again and again."""
+"""Short programs that open a shared directory, as a person or a cron job would run them repeatedly."""
 
 USER = """
 import sys
@@ -99,7 +99,7 @@ KEEPER_SECONDS = 15.0
 @asynccontextmanager
 async def prepare(options: Options) -> AsyncIterator[Plan]:
     with (
-        # The keeper outlives its last user, and may write a file while the folder is removed.
+        # The keeper process outlives its last client, and may write a file while the directory is being removed.
         tempfile.TemporaryDirectory(
             prefix="copycat-benchmark-", dir=options.directory, ignore_cleanup_errors=True
         ) as shared,
@@ -117,7 +117,10 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
 
 @contextmanager
 def used(directory: str, by: int) -> Iterator[None]:
-    """So many processes have the directory open; for several, a keeper holds it."""
+    """Keep a shared directory open in `process_count` processes for the duration of the context.
+
+    With more than one process, first wait for a keeper process to take over the directory.
+    """
     users = [
         subprocess.Popen([sys.executable, "-c", USER, directory], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         for _ in range(by)
@@ -136,12 +139,15 @@ def used(directory: str, by: int) -> Iterator[None]:
 
 
 def is_kept(directory: str) -> bool:
-    """Whether a keeper holds it."""
+    """Return whether a keeper process serves the shared directory."""
     return keeper_release(read_notes(OsDisk(), f"{directory}/{LOCK_FILE}")) is not None
 
 
 def program(options: Options, name: str, text: str, directory: Path) -> Case:
-    """A program in an interpreter of its own, again and again: the time of its lines alone, and its memory after."""
+    """Create a case that runs a program repeatedly, each time in a new interpreter.
+
+    The case reports the program's run time without interpreter startup, and its memory at the end.
+    """
 
     async def measure() -> Figures:
         runs = [await run(text, directory) for _ in range(options.pick(REPEATS, 1))]
@@ -157,8 +163,12 @@ def program(options: Options, name: str, text: str, directory: Path) -> Case:
 
 
 async def run(text: str, directory: Path) -> tuple[float, int, float | None, float]:
-    """Milliseconds, modules imported, MiB of memory; and milliseconds of CPU of the whole process, when it runs again
-    and nothing is measured inside."""
+    """Run a program twice: once with instrumentation, and once without it to measure CPU time.
+
+    Returns:
+        The run time in milliseconds, the number of modules imported, the resident memory in MiB, and the CPU time of
+        the whole process in milliseconds.
+    """
     output = await output_of(MEASURED.format(program=text), directory)
     milliseconds, modules, mib = json.loads(output.splitlines()[-1])
     before = children_seconds()
@@ -167,7 +177,7 @@ async def run(text: str, directory: Path) -> tuple[float, int, float | None, flo
 
 
 async def output_of(text: str, directory: Path) -> bytes:
-    """What a program prints in an interpreter of its own."""
+    """Run a program in a new interpreter, and return its standard output."""
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-c", text, str(directory)), stdout=subprocess.PIPE
     )
@@ -178,14 +188,16 @@ async def output_of(text: str, directory: Path) -> bytes:
 
 
 def children_seconds() -> float:
-    """The CPU that the processes used which this one has started, and which have ended."""
+    """Return the total CPU seconds used by child processes that have exited."""
     used = resource.getrusage(resource.RUSAGE_CHILDREN)
     return used.ru_utime + used.ru_stime
 
 
 async def first_write(options: Options) -> Figures:
-    """Three servers with nothing on their disks, until a client that has waited for them has written. `mib` is that of
-    the largest server, which has done nothing else."""
+    """Measure the time from starting three servers with empty disks until a client's first write completes.
+
+    The result `mib` is the memory of the largest server after that write.
+    """
     with tempfile.TemporaryDirectory(prefix="copycat-benchmark-", dir=options.directory) as directory:
         cluster = LocalCluster(Path(directory))
         try:
@@ -203,7 +215,7 @@ async def first_write(options: Options) -> Figures:
 
 
 async def first_read(options: Options) -> Figures:
-    """A server that was killed is started again, with what its disk has."""
+    """Fill a server with keys, kill it, and measure the time from its restart to the first read."""
     with tempfile.TemporaryDirectory(prefix="copycat-benchmark-", dir=options.directory) as directory:
         cluster = LocalCluster(Path(directory), size=1)
         name = next(iter(cluster.members))

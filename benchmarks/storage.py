@@ -1,4 +1,4 @@
-"""What the log costs: framing a block, flushing it, reading it back, and starting from it."""
+"""Micro-benchmarks of the log: encoding a block, flushing it, reading it back, and recovering it at startup."""
 
 import shutil
 import tempfile
@@ -14,21 +14,21 @@ from copycat.io.storage.disk import OsDisk
 from copycat.io.storage.log import Log
 from copycat.io.storage.record import BODY_BYTES_MAX, Block, decode_record, encode_record
 
-ITEMS = 2  # the kind of block that holds commands; the log does not look
-COMMAND_BYTES = 130  # a put of 100 B, as it is in a block
+ITEMS = 2  # the block type for commands; the log does not interpret it
+COMMAND_BYTES = 130  # the encoded size of a put with a 100-byte value
 MANY = 256
 BLOCKS = 1_000
 
 
 def next_block(log: BaseLog, commands: int) -> Block:
-    """A block of so many commands behind the log's last."""
+    """Build a block of `commands` commands that follows the last block of `log`."""
     body = bytes(commands * COMMAND_BYTES)
     chain = zlib.crc32(body, log.last_chain)
     return Block(log.last_index + 1, commands, 1, ITEMS, log.last_time, 0, log.last_chain, chain, body)
 
 
 class Scratch:
-    """A log on a real disk, in a directory that goes when this does."""
+    """A log on a real disk, in a temporary directory that is deleted when this object is garbage-collected."""
 
     def __init__(self, **options: Any) -> None:
         self._directory = tempfile.mkdtemp(prefix="copycat-benchmark-")
@@ -37,11 +37,11 @@ class Scratch:
         weakref.finalize(self, let_go, self.log, self._directory)
 
     def open(self) -> Log:
-        """The log as it is on disk."""
+        """Open the log from its files."""
         return Log.open(OsDisk(), self._directory, **self._options)
 
     def append(self, commands: int, *, count: int = 1) -> None:
-        """Append blocks and flush them together, prewriting as a server does."""
+        """Append `count` blocks and flush them together, preallocating file space as a server does."""
         for _ in range(count):
             self.log.append(next_block(self.log, commands))
         prewrite = self.log.take_prewrite()
@@ -54,18 +54,18 @@ class Scratch:
             self.log.flushed(flush)
 
     def reopen(self) -> None:
-        """Open the log that is on disk, and close it."""
+        """Open the log from its files, which runs recovery, and close it again."""
         self.open().close()
 
 
 def let_go(log: Log, directory: str) -> None:
-    """Close a log and remove it."""
+    """Close a log and delete its directory."""
     log.close()
     shutil.rmtree(directory, ignore_errors=True)
 
 
 def flushed(commands: int) -> Timer:
-    """Append a block and wait for the disk; microseconds for the whole block."""
+    """Create a timer for appending one block and syncing it to disk. The result is per block, not per command."""
 
     def make() -> Callable[[], Any]:
         scratch = Scratch()
@@ -76,14 +76,14 @@ def flushed(commands: int) -> Timer:
 
 
 def filled(**options: Any) -> Scratch:
-    """A log of so many blocks on disk."""
+    """Create a temporary log that contains `BLOCKS` blocks."""
     scratch = Scratch(**options)
     scratch.append(1, count=BLOCKS)
     return scratch
 
 
 def read_all(**options: Any) -> Timer:
-    """Read every block, as for a follower that is behind."""
+    """Create a timer for reading every block, as the leader does for a lagging follower."""
 
     def make() -> Callable[[], Any]:
         scratch = filled(**options)
@@ -93,7 +93,7 @@ def read_all(**options: Any) -> Timer:
 
 
 def recover() -> Callable[[], Any]:
-    """Open the log again and again."""
+    """Create a filled log, and return a function that reopens it."""
     return filled().reopen
 
 

@@ -1,10 +1,10 @@
-"""One member with much in it, and with ten times as much: what each thing takes, and what others notice of it.
+"""Compare a member that has a large state with a member whose state is ten times as large.
 
-A member is filled, killed and started again. Then another client makes small calls, one after another, while a backup
-is taken, and while everything is removed at once.
+The member is filled, killed and restarted. Then another client makes small sequential calls, first during a backup, and
+then while all data is removed at once.
 
-The longest pause is the processor time that the member's event loop took between the answers to two reads. So the
-disk does not count, and other programs on the machine count little. Only Linux tells that.
+The longest pause is the CPU time that the member's event loop used between the responses to two reads. It therefore
+excludes waiting for the disk, and is hardly affected by other programs. It can be measured only on Linux.
 """
 
 import asyncio
@@ -32,7 +32,7 @@ VALUE = bytes(VALUE_BYTES)
 AT_ONCE = 1000
 DAY_SECONDS = 24 * 60 * 60
 REST_SECONDS = 0.002  # between two small calls
-SESSION_SECONDS = 120  # it outlasts a slow start
+SESSION_SECONDS = 120  # long enough to survive a slow restart
 
 MEMORY = Column("mib", "MiB", 1)
 BYTES_EACH = Column("bytes_each", "bytes each")
@@ -42,11 +42,13 @@ RESTART = Column("restart_s", "restart s", 2)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Things:
-    """What a member is filled with.
+    """A type of data with which the benchmark fills a member.
 
     Attributes:
-        add: the one with this number, by a client with a handle of `kind`.
-        remove: all.
+        size: The number of items in the smaller of the two cases.
+        resource_type: The class of the resource handle that is passed to `add` and `remove`.
+        add: Adds one item, given the client, the handle and the item's number.
+        remove: Removes all items, given the client and the handle.
     """
 
     size: int
@@ -74,7 +76,7 @@ THINGS = {
 
 
 async def measure(options: Options, things: Things, size: int) -> Figures:
-    """All figures of one size, with a member of its own."""
+    """Fill a new single-member cluster with `size` items, and measure its memory, restart time and latency."""
     async with running(options, partial(LocalCluster, size=1)) as servers:
         cluster = servers.cluster
         async with CopycatClient(cluster.addresses, session_timeout=SESSION_SECONDS) as client:
@@ -98,7 +100,7 @@ async def measure(options: Options, things: Things, size: int) -> Figures:
 
 
 async def restart(cluster: LocalCluster) -> float:
-    """Kill the member. Returns the seconds from its start until it has applied everything."""
+    """Kill and restart the member, and return the seconds from its start until it has applied its whole log."""
     index = (await cluster.answers())["a"]["applied_index"]
     cluster.kill(["a"])
     began = time.perf_counter()
@@ -108,7 +110,7 @@ async def restart(cluster: LocalCluster) -> float:
 
 
 async def wait_for_index(cluster: LocalCluster, name: str, index: int) -> None:
-    """Wait until this member knows a leader, and has applied so much."""
+    """Wait until the member `name` knows a leader and has applied the log up to `index`."""
 
     async def reached() -> dict[str, Any] | None:
         answer = (await cluster.answers())[name]
@@ -118,7 +120,7 @@ async def wait_for_index(cluster: LocalCluster, name: str, index: int) -> None:
 
 
 async def back_up(cluster: LocalCluster) -> None:
-    """By a process of its own, so that it keeps no call of this one waiting."""
+    """Take a backup in a separate process, so that it does not delay the calls that this process measures."""
     arguments = ("backup", str(cluster.directory / "backup"), "--members", cluster.addresses)
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "copycat", *arguments, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
@@ -129,7 +131,10 @@ async def back_up(cluster: LocalCluster) -> None:
 
 
 async def calls_during(cluster: LocalCluster, work: Callable[[], Awaitable[None]]) -> Figures:
-    """Write one key again and again, and read it by another client, until `work` is done."""
+    """Measure write latency and event-loop pauses until `work` is done.
+
+    One client writes a key repeatedly, while a second client reads it.
+    """
     process_id, writes, pauses = cluster.process_id("a"), list[float](), [0.0]
     async with CopycatClient(cluster.addresses) as writer, CopycatClient(cluster.addresses) as reader:
         written, read = [await each.create("small", DistributedMap[int, int]) for each in (writer, reader)]
@@ -160,7 +165,7 @@ async def calls_during(cluster: LocalCluster, work: Callable[[], Awaitable[None]
 
 
 def loop_seconds(process_id: int) -> float | None:
-    """The processor time of a process's first thread; None where the system does not tell."""
+    """Return the CPU seconds used by the main thread of a process, or None if /proc does not report them."""
     try:
         return int(Path(f"/proc/{process_id}/task/{process_id}/schedstat").read_text().split()[0]) / 1e9
     except OSError:

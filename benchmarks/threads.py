@@ -1,4 +1,4 @@
-"""What it costs to wait in threads, with `copycat.blocking`, rather than to await: one replica in memory, one key."""
+"""Compare blocking calls through `copycat.blocking` with awaited calls, on one in-memory replica and one key."""
 
 import asyncio
 import time
@@ -48,7 +48,7 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
 
 
 async def await_puts(values: DistributedMap[str, int], seconds: float) -> Figures:
-    """One after the other."""
+    """Measure sequential awaited puts for `seconds`."""
     latencies = []
     began = time.perf_counter()
     cpu = time.process_time()
@@ -59,7 +59,11 @@ async def await_puts(values: DistributedMap[str, int], seconds: float) -> Figure
 
 
 async def wait_for(call: Callable[[], object], seconds: float, *, threads: int = 1, puts: int = 1) -> Figures:
-    """Calls of so many puts, one after the other in each thread."""
+    """Call `call` in a loop in each of `threads` threads for `seconds`, and return the measurements.
+
+    Args:
+        puts: The number of puts that each call performs.
+    """
 
     def work(_thread: int) -> list[float]:
         latencies = []
@@ -75,7 +79,7 @@ async def wait_for(call: Callable[[], object], seconds: float, *, threads: int =
 
 
 def figures(latencies: list[float], seconds: float, cpu: float, puts: int = 1) -> Figures:
-    """Of calls of so many puts."""
+    """Compute latency, throughput and CPU time per put, for calls that each perform `puts` puts."""
     count = len(latencies) * puts
     return {**summary(latencies), "per_second": count / seconds, "cpu_us": cpu * 1e6 / count}
 

@@ -1,4 +1,4 @@
-"""How many messages a topic carries to its listeners, each a session of its own, and how long one is on its way."""
+"""Measure the throughput and delivery latency of a topic whose listeners each have their own session."""
 
 import asyncio
 import json
@@ -23,7 +23,7 @@ RATE = 1000
 TICK_S = 0.002
 TOPIC = "news"
 LAST = 0
-"""The message that ends it. All others are the times at which they were published, in nanoseconds."""
+"""The message that makes the listeners stop. Every other message is its publication time in nanoseconds."""
 
 PUBLISHED = Column("published_per_second", "published per second")
 HEARD = Column("per_second", "heard per second")
@@ -38,17 +38,17 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
 
 
 def case(options: Options, servers: Servers, listeners: int, in_flight: int) -> Case:
-    """Messages published by this process, heard in another.
+    """Create a case in which this process publishes messages and a helper process receives them.
 
     Args:
-        in_flight: 0 for so many a second, RATE.
+        in_flight: The number of concurrent publish calls. 0 means a fixed rate of `MESSAGES_PER_SECOND`.
     """
     how = {0: f"{RATE:,} a second", 1: "one at a time"}.get(in_flight, f"{in_flight} in flight")
     return Case(f"{how}, listeners {listeners}", lambda: measure(options, servers, listeners, in_flight))
 
 
 async def publish_evenly(publish: Start, seconds: float) -> int:
-    """Publish RATE messages a second, whether or not earlier ones have arrived; returns how many."""
+    """Publish messages at a fixed rate without waiting for earlier ones, and return the number published."""
     began = time.perf_counter()
     under_way = list[Future[Any]]()
     while (passed := time.perf_counter() - began) < seconds:
@@ -59,7 +59,10 @@ async def publish_evenly(publish: Start, seconds: float) -> int:
 
 
 async def until_heard(topic: DistributedTopic[int], heard: Coroutine[Any, Any, Figures]) -> Figures:
-    """Say that it is over until all have heard that: on a busy machine, listeners miss messages."""
+    """Publish the stop message repeatedly until the listener process returns its results.
+
+    One stop message is not enough, because listeners can miss messages on a busy machine.
+    """
     waiting = asyncio.create_task(heard)
     while not waiting.done():
         await topic.publish(LAST)
@@ -68,7 +71,7 @@ async def until_heard(topic: DistributedTopic[int], heard: Coroutine[Any, Any, F
 
 
 async def measure(options: Options, servers: Servers, listeners: int, in_flight: int) -> Figures:
-    """Publish for so long; figures are of what was heard."""
+    """Publish for `options.seconds`, and return the publish rate and the rate, latency and cost of deliveries."""
     addresses = await servers.addresses("all")
     leader = await servers.leader()
     process = await spawn("benchmarks.listeners", json.dumps([addresses, listeners]), cwd=ROOT)

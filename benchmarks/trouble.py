@@ -1,10 +1,10 @@
-"""One web process on Redis and on Copycat, whose server is killed, stopped, and runs out of disk: how long calls wait.
+"""Measure how long a web process's calls block when its Copycat or Redis server is killed, paused or out of disk.
 
     python -m benchmarks.trouble DIRECTORY
 
-DIRECTORY is on a small file system of its own, which this fills: `mount -t tmpfs -o size=400m tmpfs DIRECTORY`. It
-needs `redis-server`, and `pip install redis`. The frameworks have their default settings, and Redis
-keeps an append-only file.
+This program fills the file system of DIRECTORY, so use a small dedicated one: `mount -t tmpfs -o size=400m tmpfs
+DIRECTORY`. It needs `redis-server` and `pip install redis`. The frameworks use their default settings, and Redis writes
+an append-only file.
 """
 
 import logging
@@ -31,11 +31,11 @@ TROUBLE_SECONDS = 5.0
 CALM_SECONDS = 3.0
 PAUSE_SECONDS = 0.02
 SMALL_BYTES = 2 << 30
-"""A larger file system is not filled: it may be one that others use."""
+"""The size of the largest file system that this program will fill. A larger one may be in use by other programs."""
 
 
 class Call(NamedTuple):
-    """When a call began and ended, and whether it did what it does without trouble."""
+    """The start time and end time of a call, and whether the call succeeded."""
 
     began: float
     ended: float
@@ -43,7 +43,7 @@ class Call(NamedTuple):
 
 
 class Server:
-    """One server on loopback. Each of its troubles lasts for the body of a `with`."""
+    """A Copycat or Redis server on loopback, with context managers that each inject a fault for their duration."""
 
     def __init__(self, system: str, directory: Path) -> None:
         (self._port,) = free_ports(1)
@@ -56,7 +56,7 @@ class Server:
         self._start()
 
     def _start(self) -> None:
-        """Return when it takes connections."""
+        """Start the server process, and wait until it accepts connections."""
         quiet = subprocess.DEVNULL
         self._process = subprocess.Popen(self._command, cwd=self._directory, stdout=quiet, stderr=quiet)
         while self._process.poll() is None:
@@ -92,7 +92,7 @@ class Server:
 
 
 def calls(system: str, url: str) -> dict[str, Callable[[], object]]:
-    """What a shop does. Each returns something true if all is well."""
+    """Return the calls that a typical web shop makes, by name. Each call returns a true value on success."""
     import limits
     from celery import Celery
 
@@ -102,7 +102,8 @@ def calls(system: str, url: str) -> dict[str, Callable[[], object]]:
     if system == COPYCAT:
         from copycat.django import Cache
     else:
-        from django.core.cache.backends.redis import RedisCache as Cache  # type: ignore[no-redef]  # the other one
+        # Only one of the two imports runs.
+        from django.core.cache.backends.redis import RedisCache as Cache  # type: ignore[no-redef]
 
     cache, app = Cache(url, {}), Celery("shop", broker=url)
     limiter = limits.strategies.FixedWindowRateLimiter(limits.storage.storage_from_string(url))
@@ -110,9 +111,9 @@ def calls(system: str, url: str) -> dict[str, Callable[[], object]]:
     cache.set("menu", "x" * 200, None)
 
     def page() -> bool:
-        """As a site that treats each of them as optional."""
+        """Make all four calls even if some fail, like a page that treats each of them as optional."""
         steps: list[Any] = [hit, partial(cache.get, "menu"), lambda: cache.set_many({"seen": 1}) == [], send]
-        return all([succeeds(step) for step in steps])  # noqa: C419  # all are made
+        return all([succeeds(step) for step in steps])  # noqa: C419  # a list, so that all() does not short-circuit
 
     return {"sending": send, "cache.get": partial(cache.get, "menu"), "a rate limit": hit, "a page with all": page}
 
@@ -134,7 +135,10 @@ def repeat(call: Callable[[], object], is_over: Event) -> list[Call]:
 
 
 def measure(system: str, directory: Path) -> Iterator[tuple[str, str, str]]:
-    """Yield a trouble, a call, and its longest wait and the time from the end of the trouble until it worked."""
+    """Inject each fault, and yield the fault's name, a call's name and two Markdown table cells.
+
+    The cells are the call's longest duration, and the time from the end of the fault until the call worked again.
+    """
     server = Server(system, directory)
     try:
         named = calls(system, server.url)

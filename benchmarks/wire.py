@@ -1,4 +1,4 @@
-"""What frames and batches cost: operations, results, appends."""
+"""Micro-benchmarks of encoding and decoding frames, operations, results and append messages."""
 
 from collections.abc import Callable
 from functools import partial
@@ -24,17 +24,17 @@ PREVIOUS = bytes(100)
 
 
 def puts(count: int) -> list[list[Any]]:
-    """The operations of so many puts of 100 B, as they travel."""
+    """Return `count` put operations with 100-byte values, in the list form that is encoded for the wire."""
     return [[7, 1, PUT, encode_key(f"user-{number}"), encode_value(PREVIOUS), 0, 0] for number in range(count)]
 
 
 def batch(count: int) -> bytes:
-    """A frame of so many puts."""
+    """Encode a batch message that contains `count` puts."""
     return HEADER_BATCH.pack(Tag.BATCH, 1, 1, 0, count) + encode_operations(puts(count))
 
 
 def feed(payloads: list[bytes]) -> Timer:
-    """All that arrives at once."""
+    """Create a timer for decoding `payloads` as frames that all arrive in one read."""
 
     def make() -> Callable[[], Any]:
         data = encode_frames(payloads)

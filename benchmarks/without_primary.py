@@ -1,6 +1,7 @@
-"""How long PostgreSQL is without a primary when that dies: with Copycat, and with etcd on the same machine, by turns.
+"""Measure how long PostgreSQL with Patroni has no primary after a failure, alternately with Copycat and with etcd.
 
-`python -m benchmarks.without_primary [ROUNDS]`: the hosts of the page on Patroni, with its settings.
+Run it with `python -m benchmarks.without_primary [ROUNDS]`. It uses the hosts and settings of the manual's Patroni
+guide.
 """
 
 import asyncio
@@ -23,7 +24,10 @@ Kill = Callable[[], object]
 
 
 def measure(hosts: Hosts, kill_leader: Kill) -> tuple[float, float]:
-    """Seconds without a primary: when its host fails alone, and together with the leader of the store."""
+    """Measure two failovers, and return the seconds without a primary for each.
+
+    In the first, only the primary's host fails. In the second, the leader of Copycat or etcd fails at the same time.
+    """
     for host in MEMBERS:
         hosts.start(host)
     hosts.until("two replicas", lambda: len(hosts.replicas()) == 2)
@@ -41,13 +45,13 @@ def measure(hosts: Hosts, kill_leader: Kill) -> tuple[float, float]:
 
 
 def with_copycat() -> tuple[float, float]:
-    """Each host has a member."""
+    """Measure the failovers with a Copycat member on each PostgreSQL host."""
     with Hosts() as hosts:
         return measure(hosts, lambda: hosts.kill_copycat(hosts.until("Copycat to lead", hosts.copycat_leader)))
 
 
 async def with_etcd() -> tuple[float, float]:
-    """Three members of etcd, of their own."""
+    """Measure the failovers with a separate three-member etcd cluster."""
     async with running(ETCD, Options(directory=Path(tempfile.gettempdir()))) as cluster:
         addresses = dict(zip(cluster.process_ids, cluster.addresses, strict=True))
 

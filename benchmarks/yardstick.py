@@ -1,9 +1,11 @@
-"""Comparison with the least that a replicated write costs on this machine, as `ceiling` measures it.
+"""Run the baseline program, which measures the lowest possible cost of a replicated write on this machine.
 
-`--ceiling PATH` names another Python program, and may go on with arguments: `--ceiling "PATH --flush inline"`. It is
-run as `PATH ... IN_FLIGHT SECONDS VALUE_BYTES --clients N --dir DIR`, starts servers that keep their data in DIR,
-writes to them, and prints one JSON object: `rate` in writes per second, `p50_ms`, `p99_ms`, and the CPU of each write
-in `leader_us`, `follower_us`, `servers_us`, `client_us`.
+The default program is `ceiling.py`. `--ceiling PATH` selects another Python program, and may include arguments:
+`--ceiling "PATH --flush inline"`.
+
+The program is run as `PATH ... IN_FLIGHT SECONDS VALUE_BYTES --clients N --dir DIR`. It starts servers that store their
+data in DIR, writes to them, and prints one JSON object. The object has `rate` in writes per second, `p50_ms`, `p99_ms`,
+and the CPU time per write in `leader_us`, `follower_us`, `servers_us` and `client_us`.
 """
 
 import asyncio
@@ -27,14 +29,18 @@ KEYS = {
 
 
 def ceiling(options: Options, name: str, in_flight: int, *, clients: int = 1, value_bytes: int = 100) -> list[Case]:
-    """The case of that name, if there is a program to compare with."""
+    """Return a list with one case that runs the baseline program, or an empty list if none is configured."""
     if not options.ceiling:
         return []
     return [Case(name, lambda: run(options, in_flight, clients, value_bytes))]
 
 
 async def run(options: Options, in_flight: int, clients: int, value_bytes: int) -> Figures:
-    """Run the program once. Raises BenchmarkError."""
+    """Run the baseline program once, and return its results.
+
+    Raises:
+        BenchmarkError: If the program fails.
+    """
     with tempfile.TemporaryDirectory(prefix="copycat-ceiling-", dir=options.directory) as directory:
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, *options.ceiling, str(in_flight), str(options.seconds), str(value_bytes)),
