@@ -285,7 +285,7 @@ def _close_range() -> Callable[[int, int, int], int]:
         OSError: If the system is not Linux, threads are patched to be greenlets, or `ctypes` is missing.
     """
     if sys.platform != "linux" or not isinstance(start_new_thread, BuiltinFunctionType):
-        raise OSError("only threads of Linux have tables of open files, and no greenlet in their place has")
+        raise OSError("a private descriptor table needs a real thread on Linux, not a greenlet")
     try:
         import ctypes  # imported lazily, because it is slow to load
     except ImportError as error:

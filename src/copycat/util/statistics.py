@@ -62,7 +62,7 @@ class Histogram:
             ValueError: If `q` is not between 0 and 1.
         """
         if not 0 <= q <= 1:
-            raise ValueError(f"a quantile lies in 0..1, not at {q}")
+            raise ValueError(f"a quantile must be between 0 and 1, not {q}")
         seen = 0
         for bits, count in enumerate(self._buckets):
             seen += count

@@ -47,7 +47,7 @@ class LogView:
         if count <= 0:
             raise broken("a block holds at least one entry", first_index)
         if term < (self._terms[-1] if self._terms else self.base_term):
-            raise broken("terms in a log never fall", term, self.last_term)
+            raise broken("terms in a log must not decrease", term, self.last_term)
         self._firsts.append(first_index)
         self._terms.append(term)
         self._chains.append(chain)

@@ -45,7 +45,7 @@ class Memberships:
     """The cluster configurations in a member's log, oldest first. The last configuration is the active one."""
 
     def __init__(self, lists: Sequence[Membership]) -> None:
-        check(len(lists) > 0, "a member knows who takes part")
+        check(len(lists) > 0, "a member needs at least one configuration")
         self._lists = list(lists)
 
     @property

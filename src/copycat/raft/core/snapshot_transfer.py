@@ -237,7 +237,7 @@ def begin(raft: Raft, member: str, progress: Progress) -> None:
 def _newest(raft: Raft) -> SnapshotId:
     snapshot = raft.snapshot
     if snapshot is None or snapshot.index < raft.log.base_index:
-        raise broken("no snapshot stands for what is discarded", snapshot, raft.log.base_index)
+        raise broken("no snapshot covers the compacted entries", snapshot, raft.log.base_index)
     return snapshot
 
 

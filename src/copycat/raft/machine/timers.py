@@ -273,7 +273,7 @@ class Timers:
         schedule = self._schedules[timer.target]
         calls = timer.calls
         if calls is None:
-            raise broken("a timer is forgotten once", timer.sequence)
+            raise broken("a timer must not be removed twice", timer.sequence)
         timer.calls = None
         del calls.waiting[timer.sequence]
         calls.count(timer.due, -1)

@@ -172,7 +172,7 @@ def unpack_types(blob: bytes) -> list[tuple[str, int]]:
             version, length = TYPE.unpack_from(blob, at)
             at += TYPE.size + length
             if at > len(blob):
-                raise ProtocolError(f"a name of {length} bytes reaches beyond a set of types")
+                raise ProtocolError(f"a type name of {length} bytes extends past the end of the list of types")
             types.append((blob[at - length : at].decode(), version))
     except (StructError, UnicodeDecodeError) as error:
         raise ProtocolError(f"a set of types cannot be read: {error}") from None

@@ -66,7 +66,7 @@ def decode_details(data: bytes) -> Details | None:
     try:
         return _decode_details(data) if data else None
     except UNREADABLE as error:
-        raise ProtocolError(f"what is asked with a status cannot be read: {error}") from None
+        raise ProtocolError(f"the details of a status request cannot be read: {error}") from None
 
 
 DIGEST_BYTES = 16
@@ -163,7 +163,7 @@ def decode_verdict(data: bytes) -> StateVerdict:
     try:
         return _decode_verdict(data)
     except UNREADABLE as error:
-        raise ProtocolError(f"what was found of a state cannot be read: {error}") from None
+        raise ProtocolError(f"the verdict of a state check cannot be read: {error}") from None
 
 
 class AccessRequest(msgspec.Struct, frozen=True):
@@ -201,7 +201,7 @@ def decode_access_request(data: bytes) -> AccessRequest:
     try:
         return _decode_access(data)
     except UNREADABLE as error:
-        raise ProtocolError(f"an act of administration cannot be read: {error}") from None
+        raise ProtocolError(f"an admin command cannot be read: {error}") from None
 
 
 def decode_access_outcome(data: bytes) -> AccessOutcome:
@@ -213,4 +213,4 @@ def decode_access_outcome(data: bytes) -> AccessOutcome:
     try:
         return _decode_access_outcome(data)
     except UNREADABLE as error:
-        raise ProtocolError(f"the outcome of an act of administration cannot be read: {error}") from None
+        raise ProtocolError(f"the response to an admin command cannot be read: {error}") from None

@@ -238,9 +238,9 @@ def split_caller(frame: bytes) -> tuple[Caller, bytes]:
     try:
         name, _, serial = frame[HEADER_AS.size : end].decode().rpartition(" ")
     except UnicodeDecodeError as error:
-        raise ProtocolError(f"whose a frame is cannot be read: {error}") from None
+        raise ProtocolError(f"the caller of a forwarded frame cannot be read: {error}") from None
     if not name or len(frame) <= end:
-        raise ProtocolError("a frame that was passed on does not say for which client, or has no end")
+        raise ProtocolError("a forwarded frame has no caller name, or is truncated")
     return Caller(name, serial), frame[end:]
 
 
@@ -411,7 +411,7 @@ def decode_events(frame: bytes) -> list[list[Any]]:
     batches = _decode_arrays(frame, HEADER_EVENTS)
     are_numbered = all(batches) and _INTEGER.issuperset([type(batch[0]) for batch in batches])
     if not are_numbered or not _are_events([event for batch in batches for event in batch[1:]]):
-        raise ProtocolError("a batch of events is not an index and events")
+        raise ProtocolError("a batch of events must consist of an index followed by events")
     return batches
 
 
@@ -550,7 +550,7 @@ def decode_chunks(chunks: Iterable[bytes]) -> Iterator[list[Any]]:
                 yield record
                 continue
             if len(record) != 3 or type(record[1]) is not bytes or type(record[2]) is not bool:
-                raise ProtocolError("a piece of a snapshot's record is not bytes and whether more follow")
+                raise ProtocolError("a fragment of a snapshot record must consist of bytes and a continuation flag")
             pieces = pieces or _RecordInPieces(arguments)
             pieces.add(record[1])
             if not record[2]:
