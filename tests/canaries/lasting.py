@@ -30,7 +30,7 @@ LASTING = (
         module="copycat.raft.core.snapshot_transfer",
         before="""
             if response.serial == transfer.answered and response.offset <= transfer.offset:
-                return  # it came twice
+                return  # a duplicate response
         """,
         after="""
             if response.serial != transfer.serial:
