@@ -86,7 +86,7 @@ RETURNING = (
         also=Canary(
             name="A clock reading may be of a time that has not come",
             module="copycat.raft.core.follower",
-            before="if request.settled and 0 < request.echo_ms <= raft.now:  # an echo from the future predates a reboot",
+            before="if request.settled and 0 < request.echo_ms <= raft.now:  # a future echo predates a reboot",
             after="if request.settled and request.echo_ms > 0:",
             danger="a follower takes what it knows for news",
             judges=("13",),
