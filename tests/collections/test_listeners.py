@@ -118,11 +118,16 @@ class Ear:
         self.heard.append("gap")
 
 
+def subscriptions_by_topic(handle: Any) -> Any:
+    """Return the subscriptions that a map creates on demand. Other handles have none."""
+    return getattr(handle, "_topics", {})
+
+
 def assert_nobody_listens(replicas: Replicas, *programs: Any) -> None:
     audience = machine(replicas)._audience
     assert (audience.by_topic, audience._topics) == ({}, {})
     for handle in programs:
-        assert (handle._subscriptions, getattr(handle, "_topics", {})) == ({}, {})
+        assert (handle._subscriptions, subscriptions_by_topic(handle)) == ({}, {})
 
 
 # -- hearing -----------------------------------------------------------------------------------------------------------

@@ -13,6 +13,31 @@ from tests.releases.test_twins import Twin
 from tests.resource.equivalence import BLOCKS, bounded, draw_bounds
 from tests.resource.equivalence_workload import Workload
 
+NAMES_IN_0_9 = {
+    "ADMIN_HISTORY_MAX": "ACTS_MAX",
+    "CACHED_KEYS_MAX": "KINDS_MAX",
+    "ENTRIES_COPIED_PER_STEP": "COPIED_AT_ONCE",
+    "EXPIRED_SKIPS_MAX": "PASSED_OVER_MAX",
+    "FAIR_SHARE_TIMERS": "TIMERS_IN_TURN",
+    "HISTORY_BYTES_MAX": "BYTES_MAX",
+    "HISTORY_CHANGES_MAX": "COUNT_MAX",
+    "OBJECTS_FREED_PER_STEP": "FREED_AT_ONCE",
+    "PAGE_CHANGES_MAX": "PAGE_COUNT",
+    "PAGE_SCANNED_KEYS_MAX": "LOOKED_AT_MAX",
+    "REMOVALS_PER_MS": "GONE_A_MILLISECOND",
+    "REMOVE_AT_ONCE_MAX": "GONE_AT_ONCE",
+    "RESOURCES_SIZED_PER_STEP": "WEIGHED_AT_ONCE",
+    "RESTORE_BATCH_SIZE": "RETURNED_AT_ONCE",
+    "RESTORE_WINDOW_MS": "KEPT_MS",
+    "SMALL_STATE_OBJECTS_MAX": "FEW",
+    "SORT_BATCH_KEYS": "RUN_KEYS",
+    "STALE_HEAP_ENTRIES_ALLOWED": "SPARE",
+    "TIMERS_PER_BLOCK_MAX": "TIMERS_A_BLOCK",
+    "_SESSIONS_PER_PART": "_PART_COUNT",
+    "_STALE_TARGETS_MAX": "_SPARE",
+}
+"""The names that release 0.9 has for the bounds that have been renamed since."""
+
 
 @pytest.mark.parametrize("seed", [4, 5, 6, *(pytest.param(each, marks=pytest.mark.long) for each in range(7, 16))])
 def test_queues_and_locks_agree_with_0_9_and_each_reads_the_snapshots_of_the_other(
@@ -25,9 +50,10 @@ def test_queues_and_locks_agree_with_0_9_and_each_reads_the_snapshots_of_the_oth
     types = ["copycat.queue", "copycat.lock", "copycat.semaphore"]
     workload = Workload(random, executor, types, theirs.levels, theirs.levels)
     bounds = {**draw_bounds(random), "PASSED_OVER_MAX": 1, "TIMERS_A_BLOCK": 1}
+    old_bounds = {NAMES_IN_0_9.get(name, name): bound for name, bound in bounds.items()}
     pairs = [(ours, theirs)]
 
-    with bounded(bounds), bounded(bounds, old.package):
+    with bounded(bounds), bounded(old_bounds, old.package):
         for number in range(BLOCKS):
             if number == BLOCKS // 2:  # at these levels a restored queue may differ, but in the same way in both
                 pairs.append((Twin(HERE).install_snapshot(theirs), Twin(old).install_snapshot(ours)))
