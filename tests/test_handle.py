@@ -186,7 +186,9 @@ async def test_a_copycat_without_servers_has_no_backups(replicas: Replicas) -> N
 
 @pytest.mark.parametrize("kind", [blocking.DistributedLeaderElection, blocking.DistributedMap[str, int]])
 async def test_a_class_of_copycat_blocking_is_told_apart(cc: Copycat, kind: Any) -> None:
-    with pytest.raises(ResourceTypeError, match=r"is for copycat\.blocking; here take Distributed\w+ of copycat\.co"):
+    with pytest.raises(
+        ResourceTypeError, match=r"is for copycat\.blocking; with await, use Distributed\w+ of copycat\.co"
+    ):
         await cc.create("a", kind)
 
 

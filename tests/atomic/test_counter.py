@@ -209,7 +209,7 @@ async def test_what_the_condition_raises_is_raised(counter: DistributedCounter, 
 
 
 async def test_time_may_run_out(counter: DistributedCounter, replicas: Replicas) -> None:
-    with pytest.raises(QueryTimeoutError, match=r"wait_for on 'the one': it did not come to that within 0\.01 s"):
+    with pytest.raises(QueryTimeoutError, match=r"wait_for on 'the one': the condition was not met within 0\.01 s"):
         await counter.wait_for(lambda number: number > 0, timeout=0.01)
     await turns()
     assert listening(replicas) == []

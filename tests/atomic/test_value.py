@@ -311,7 +311,7 @@ async def test_values_come_back_as_the_type_the_resource_was_created_with(
         (lambda v: v.compare_and_set(1, 2, mode=1), ConfigurationError, "mode must be"),
         (lambda v: v.set(None, ttl=1), ConfigurationError, "None removes the value: it takes no ttl and no mode"),
         (lambda v: v.compare_and_set(1, None, mode=EPHEMERAL), ConfigurationError, "None removes the value"),
-        (lambda v: v.replace(1, version=None), ConfigurationError, r"a version is the int that entry\(\) answers"),
+        (lambda v: v.replace(1, version=None), ConfigurationError, r"a version is the int that entry\(\) returns"),
         (lambda v: v.replace(1, version=True), ConfigurationError, "a version is the int"),
         (lambda v: v.get(consistency="strong"), ConfigurationError, "'strong' is no ConsistencyLevel"),
     ],

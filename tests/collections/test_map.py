@@ -332,9 +332,9 @@ Wrong = Callable[[DistributedMap[Any, Any]], Awaitable[Any]]
         (
             lambda m: m.remove("k", version=None),
             ConfigurationError,
-            r"a version is the int that entry\(\) answers, not N",
+            r"a version is the int that entry\(\) returns, not N",
         ),
-        (lambda m: m.remove("k", 1, version=1), ConfigurationError, "the value that is expected, or its version; not"),
+        (lambda m: m.remove("k", 1, version=1), ConfigurationError, "the expected value or its version, not both"),
         (lambda m: m.replace("k", 1, version=None), ConfigurationError, "a version is the int"),
         (lambda m: m.replace("k", 1, version=True), ConfigurationError, "a version is the int"),
         (lambda m: m.replace("k", 1, 2, version=1), ConfigurationError, "not both"),

@@ -109,7 +109,7 @@ async def test_several_keys_are_read_at_one_moment(hits: DistributedMap[Any, int
     assert await hits.get_many(key for key in ()) == {}
     with pytest.raises(ConfigurationError, match="several keys, such as a list of them, not 'ann'"):
         hits.get_many("ann")
-    with pytest.raises(ConfigurationError, match="takes some of these keys for one"):
+    with pytest.raises(ConfigurationError, match="some of these keys are equal"):
         hits.get_many([1, True])
 
 

@@ -228,7 +228,7 @@ async def test_reading_raises_why_there_is_nothing_more_to_see(maps: list[Distri
             await waiting
         with pytest.raises(UnknownResourceError):
             list(deleted)
-    with pytest.raises(UsageError, match="make another"):
+    with pytest.raises(UsageError, match="create a new mirror"):
         await mirror.__aenter__()
 
 

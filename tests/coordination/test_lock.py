@@ -115,7 +115,7 @@ async def test_a_wait_that_is_over_by_the_client_s_clock_leaves_the_line(
 ) -> None:
     await locks[0].lock()
 
-    with pytest.raises(LockTimeoutError, match=r"not granted within 0\.01 s; the claim is withdrawn") as caught:
+    with pytest.raises(LockTimeoutError, match=r"not granted within 0\.01 s; the request is withdrawn") as caught:
         await locks[1].lock(timeout=0.01)
     assert isinstance(caught.value, TimeoutError)
     assert await locks[2].try_lock(timeout=0.01) is None

@@ -328,8 +328,8 @@ async def test_items_have_a_type(replicas: Replicas) -> None:
         (lambda _: Retry(blameless=OSError), "blameless is a tuple of classes of errors"),
         (lambda _: Retry(blameless=(OSError())), "blameless is a tuple of classes of errors"),
         (lambda mail: mail.put_back("job"), "what is done is an item that `take` gave, not 'job'"),
-        (lambda mail: mail.revive("1"), r"the id of a dead item is what dead\(\) says"),
-        (lambda mail: mail.discard(0), r"the id of a dead item is what dead\(\) says"),
+        (lambda mail: mail.revive("1"), r"the id of a dead item comes from dead\(\)"),
+        (lambda mail: mail.discard(0), r"the id of a dead item comes from dead\(\)"),
     ],
 )
 async def test_what_makes_no_sense_is_refused_at_the_call(
@@ -434,7 +434,7 @@ async def test_run_ends_with_its_queue_and_begins_with_what_makes_sense(mail: li
     for options in ({"at_once": 0}, {"at_once": True}, {"attempts": 0}, {"lease": -1}):
         with pytest.raises(ConfigurationError):
             await mail[0].run(send, **options)
-    with pytest.raises(TypeError, match="done by a function, not by 'send'"):
+    with pytest.raises(TypeError, match="a function that processes items, not 'send'"):
         await mail[0].run("send")  # type: ignore[arg-type]  # as programs without types may
 
 

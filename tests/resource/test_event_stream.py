@@ -137,7 +137,7 @@ def test_wrong_events_and_wrong_places_are_refused() -> None:
         Flags.turned.publish(Flag("a", True))
     with pytest.raises(UsageError, match=r"handle\.turned\.watch"):
         harness.machine.turned.watch()
-    with pytest.raises(TypeError, match="no handle"):
+    with pytest.raises(TypeError, match="not a resource handle"):
         Flags.turned.of("flags")
     with pytest.raises(ConfigurationError, match="has events whose name Copycat uses itself"):
 

@@ -88,7 +88,7 @@ async def test_a_handle_has_operations_and_no_state() -> None:
             _ = handle.accounts  # type: ignore[misc]  # wrong on purpose
         with pytest.raises(AttributeError, match="the state is on the servers"):
             handle.accounts = {}  # type: ignore[misc]  # wrong on purpose
-        with pytest.raises(AttributeError, match="'count' is none"):
+        with pytest.raises(AttributeError, match="'count' is not one"):
             handle.count()  # type: ignore[misc]  # wrong on purpose
     assert_type(await bank.close(), None)
 

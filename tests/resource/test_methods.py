@@ -264,7 +264,7 @@ async def test_a_handle_has_the_operations_with_their_words_and_nothing_of_the_s
 
     assert repr(bank) == "<Bank 'bank' CONNECTED leader=a>"
     assert bank.deposit.__doc__ == "Put in, or take out."
-    with pytest.raises(AttributeError, match="a handle on Bank has its operations only, and 'accounts' is none"):
+    with pytest.raises(AttributeError, match="a handle on Bank has its operations only, and 'accounts' is not one"):
         _ = bank.accounts
     with pytest.raises(AttributeError, match="'accounts' cannot be set here"):
         bank.accounts = {}

@@ -632,6 +632,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         super()._withdraw(commit, request)
 
     def _end_lease(self, token: int) -> None:
+        """Take a held item back from its worker because the lease has expired. A timer calls this."""
         self._give_back(self._held[token])
         self._serve()
 
@@ -709,9 +710,9 @@ class ItemMarks:
     is waiting, so an item never expires while a worker holds it.
 
     Args:
-        expire: A state machine method that is called with an item's id when its time to live has elapsed. It should
+        on_item_expired: A state machine method, called with an item's id when its time to live has elapsed. It should
             call `remove`.
-        forget: A state machine method that is called with a key when its reservation ends. It should call `free_key`.
+        on_key_expired: A state machine method, called with a key when its reservation ends. It should call `free_key`.
     """
 
     def __init__(self, expire: Callable[[int], None], forget: Callable[[bytes], None]) -> None:

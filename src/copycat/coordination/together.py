@@ -26,7 +26,7 @@ D = TypeVar("D", bound=Grant)
 E = TypeVar("E", bound=Grant)
 
 
-@formerly("stand_in", "leave")
+@formerly(stand_in="_stand_in", leave="_leave")
 class HeldTogether(AsyncScope, Generic[R]):
     """An `async with` scope that combines several scopes around a single body.
 
@@ -110,7 +110,9 @@ def hold_all(
 @overload
 def hold_all(*scopes: HeldScope[Any], timeout: float | None = ...) -> HeldTogether[tuple[Any, ...]]: ...
 def hold_all(*scopes: HeldScope[Any], timeout: float | None = None) -> HeldTogether[tuple[Any, ...]]:
-    """Return a scope that holds several locks: `async with hold_all(stock.hold(), orders.hold(7)) as held`.
+    """Return a scope that holds several locks at once, either all of them or none.
+        async with hold_all(stock.hold(), orders.hold(7)) as held:
+            ...
 
     Copycat always acquires the locks in the same order, so two programs cannot deadlock, regardless of the order of the
     arguments. If entering fails, no lock is held.

@@ -153,7 +153,7 @@ class ChangeHistory:
     discarded together.
 
     Args:
-        is_wanted: Whether a watcher has requested the history since this flag was last cleared.
+        is_requested: Whether a watcher has requested the history since this flag was last cleared.
         is_limited: Whether changes beyond HISTORY_CHANGES_MAX and HISTORY_BYTES_MAX are discarded automatically. If
             not, the owner calls `discard_through`.
     """
