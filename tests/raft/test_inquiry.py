@@ -1,4 +1,4 @@
-"""Asking a server how it is: the one a client is connected to, the next that answers, or one by name."""
+"""Tests of status requests and admin commands to the connected server, a fallback server or a given address."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence

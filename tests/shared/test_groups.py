@@ -1,4 +1,7 @@
-"""The directory of a group: what its files are like. `tests/process/test_users.py` has several users at work."""
+"""Tests of file permissions in a directory that a Unix group shares.
+
+`tests/process/test_users.py` tests this with several real users.
+"""
 
 import os
 import socket

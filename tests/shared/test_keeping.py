@@ -1,4 +1,4 @@
-"""A keeper holds the directory for several processes, and ends with the last. Virtual time."""
+"""Tests of the keeper process, which serves a directory until its last client exits. In virtual time."""
 
 import asyncio
 import errno

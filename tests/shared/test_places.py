@@ -1,4 +1,4 @@
-"""The shared directory is moved, deleted or exchanged while processes use it. Virtual time."""
+"""Tests of moving, deleting or replacing a shared directory while processes use it. In virtual time."""
 
 import asyncio
 from typing import Any

@@ -1,4 +1,4 @@
-"""Who keeps a lock while the holder of the directory is silent, and who loses it. Mostly in virtual time."""
+"""Tests of which processes keep their locks while the serving process is unresponsive. Mostly in virtual time."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""A process with more classes takes the place of the one that holds. Virtual time."""
+"""Tests that a process with more resource classes takes over from the serving process. In virtual time."""
 
 import asyncio
 from typing import Any

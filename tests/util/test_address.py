@@ -1,4 +1,4 @@
-"""Addresses are read and written alike, and a bad one is refused."""
+"""Tests of parsing, formatting and validating addresses."""
 
 import pytest
 from hypothesis import given

@@ -1,4 +1,4 @@
-"""The clocks of the system."""
+"""Tests of the system clocks."""
 
 import time
 

@@ -1,4 +1,4 @@
-"""A DataStruct is a Struct, and the functions of `dataclasses` take it."""
+"""Tests of `DataStruct`, a msgspec Struct that the functions of `dataclasses` accept."""
 
 import copy
 import dataclasses

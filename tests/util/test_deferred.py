@@ -1,4 +1,4 @@
-"""An object whose modules are missing is built after a thread has imported them, where there can be a thread."""
+"""Tests of deferred objects, which are built after a thread has imported their modules, if a thread can be used."""
 
 import asyncio
 import sys

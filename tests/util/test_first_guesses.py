@@ -1,4 +1,4 @@
-"""What people write first who know other libraries raises an error that names the call that there is."""
+"""Tests that calls borrowed from other libraries' APIs raise an error that suggests the Copycat equivalent."""
 
 import asyncio
 import operator

@@ -1,4 +1,4 @@
-"""What the operating system ties to an open file is given up by its owner's close, whatever children live on."""
+"""Tests that closing a file or socket releases its lock or port even while forked children are alive."""
 
 import fcntl
 import gc

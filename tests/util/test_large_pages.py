@@ -1,4 +1,4 @@
-"""Large pages are asked for where memory is full, and nowhere else."""
+"""Tests that large pages are requested only for fully resident memory regions."""
 
 import mmap
 import threading

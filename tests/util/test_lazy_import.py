@@ -1,4 +1,4 @@
-"""Names that are loaded when they are first asked for."""
+"""Tests of names that are imported on first access."""
 
 import gc
 import subprocess

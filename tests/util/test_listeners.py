@@ -1,4 +1,4 @@
-"""Listeners hear in order, and one that fails disturbs no other."""
+"""Tests that listeners are called in order, and that a failing listener does not affect the others."""
 
 import asyncio
 import logging

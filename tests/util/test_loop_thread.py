@@ -1,4 +1,4 @@
-"""Threads and loops: a loop in a thread of its own, gates, and the context to which a handle belongs."""
+"""Tests of `LoopThread`, `Gate`, and the `Context` that ties a handle to its thread and process."""
 
 import asyncio
 import math

@@ -1,4 +1,4 @@
-"""The files of a process: as many as the system allows, and some that its children do not get."""
+"""Tests of raising the open-file limit, and of hiding descriptors from child processes."""
 
 import ctypes
 import fcntl

@@ -1,4 +1,4 @@
-"""Builders take the options of what they build."""
+"""Tests of builders, which accept the options of the class or function that they call."""
 
 import pytest
 

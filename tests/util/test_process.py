@@ -1,4 +1,4 @@
-"""Which kernel runs, and what a process is called where people look for it."""
+"""Tests of the kernel's boot ID and of the process name that is shown to operators."""
 
 import _socket
 import os

@@ -1,4 +1,4 @@
-"""Every task has an owner; of several ways that are tried at once, the first that works is taken."""
+"""Tests of task ownership, shielded futures, and staggered concurrent attempts in which the first success wins."""
 
 import asyncio
 from collections import deque

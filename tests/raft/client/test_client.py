@@ -1,4 +1,4 @@
-"""RaftClient, for programs: opened and closed once, used where it was opened, and what it tells of itself."""
+"""Tests of the `RaftClient` API: opening, closing, thread and process checks, and properties."""
 
 import asyncio
 import os

@@ -1,4 +1,7 @@
-"""Clients of one loop that share a connection: each hears what is its own, and what befalls one befalls no other."""
+"""Tests of connections that the clients of one event loop share.
+
+Each client receives only its own responses, and the failure of one client does not affect the others.
+"""
 
 import asyncio
 import logging

@@ -1,4 +1,4 @@
-"""Whom a client talks to: which server, which one next, and what it tells of those that were of no use."""
+"""Tests of how a client selects a server, fails over, and reports the servers that it could not use."""
 
 import asyncio
 import itertools

@@ -1,4 +1,4 @@
-"""A client between open and close: its states, its patience with servers, sessions that end, and its own end."""
+"""Tests of an open client: state changes, response timeouts, session expiry and closing."""
 
 import asyncio
 import itertools

@@ -1,6 +1,6 @@
-"""What a client tells those who rely on its session: lost by its own clock, ended, alive after all, another begun.
+"""Tests of a client's notifications of session loss and recovery, in virtual time.
 
-In virtual time.
+A session can be presumed lost by the client's clock, end, turn out to be alive, or be replaced.
 """
 
 import asyncio

@@ -1,6 +1,6 @@
-"""A member without room blocks no reads and removals, whatever happened to the writes before them.
+"""Tests that a full disk blocks no reads or removals, whatever happened to the writes before them.
 
-Each seed combines one shortage, one reason to resend, and some calls in flight. `FULL_DISK_SEEDS=2000` runs more.
+Each seed combines one shortage, one reason to resend, and some calls in flight. `FULL_DISK_SEEDS=2000` runs more seeds.
 """
 
 import asyncio

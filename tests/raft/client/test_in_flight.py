@@ -1,4 +1,4 @@
-"""Queries and events: what leaves together and when, and that what they show is in order and never goes back."""
+"""Tests of query batching and event delivery: results arrive in order and never show an older state."""
 
 import random
 from typing import Any

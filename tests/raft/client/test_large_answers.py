@@ -1,4 +1,4 @@
-"""A client sends only as many queries with large results as a server has room to answer."""
+"""Tests that a client limits queries with large results to the number that a server can answer at once."""
 
 import asyncio
 from typing import Any

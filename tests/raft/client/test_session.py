@@ -1,4 +1,4 @@
-"""A session from its registration to its end: what leaves, in which order, how often, and what comes back."""
+"""Tests of a client session from registration to end: the frames that it sends and the results that it delivers."""
 
 from math import inf
 

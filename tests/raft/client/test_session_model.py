@@ -1,8 +1,8 @@
-"""Whatever becomes of frames, a session's commands are executed at most once and in order, and reported truthfully.
+"""Randomized tests that commands execute at most once and in order, and that their outcomes are reported correctly.
 
-Frames to the servers and from them are lost, repeated and overtaken; connections change, and what was sent on an old
-one may still arrive; sessions end; servers are overloaded; commands are taken back. In the end all is well again, and
-everything must have its outcome.
+Frames in both directions are lost, duplicated and reordered. Connections change, and frames from an old connection may
+still arrive. Sessions end, servers are overloaded, and commands are withdrawn. Finally the faults stop, and every call
+must have an outcome.
 """
 
 import random

@@ -1,4 +1,4 @@
-"""What may have been lost is sent again, unchanged and in order; what a server refuses is sent when it wants it."""
+"""Tests of how a session resends lost batches unchanged and in order, and retries rejected batches."""
 
 from copycat.raft.client.in_flight import CommandsRefused
 from copycat.raft.protocol.wire import HEADER_BATCH, Reason, decode_operations

@@ -1,4 +1,4 @@
-"""What a program learns of an operation: its result, or an error that says whether it happened and what to do."""
+"""Tests of operation outcomes: a result, or an error that says whether the operation was applied and what to do."""
 
 import asyncio
 import gc

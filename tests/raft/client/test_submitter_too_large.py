@@ -1,4 +1,4 @@
-"""What exceeds max_frame= of a transport, a client's or a server's, fails by itself and costs nobody the connection."""
+"""Tests that a message above the client's or server's `max_frame` fails without closing the connection."""
 
 import asyncio
 from dataclasses import dataclass

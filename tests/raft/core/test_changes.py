@@ -1,4 +1,4 @@
-"""A leader takes no list of members that those who are there could not commit: protocol §8.1."""
+"""Tests that a leader refuses a configuration that the reachable members could not commit (protocol §8.1)."""
 
 import pytest
 from tools.search.cores import list_of

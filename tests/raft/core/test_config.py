@@ -1,4 +1,4 @@
-"""The settings of consensus: their defaults, and where they contradict each other."""
+"""Tests of `RaftConfig`: default values and the rejection of inconsistent settings."""
 
 import pytest
 

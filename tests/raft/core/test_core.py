@@ -1,4 +1,4 @@
-"""The core as a cluster of pure functions: elections, replication, reads, step-down, faults. Virtual time, seeded."""
+"""Tests of a cluster of Raft cores in seeded virtual time: elections, replication, reads, step-down and faults."""
 
 import pytest
 from tools.search.cores import CoreCluster

@@ -1,4 +1,4 @@
-"""What a follower does, event by event. Member `a`; `b` and `c` are the others."""
+"""Event-by-event tests of the follower role. The member under test is `a`; its peers are `b` and `c`."""
 
 import pytest
 from tools.search.cores import read_list

@@ -1,4 +1,4 @@
-"""A member whose disk has no room follows on and takes no entries. Protocol §1.9."""
+"""Tests that a member with a full disk remains a follower but stores no entries (protocol §1.9)."""
 
 import pytest
 from tools.search.cores import CoreCluster

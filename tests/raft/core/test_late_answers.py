@@ -1,4 +1,4 @@
-"""Which answers of members a leader may take in with whatever comes next, because nobody waits for them."""
+"""Tests of which append responses a leader may defer until its next event, because nothing waits for them."""
 
 from collections.abc import Callable
 

@@ -1,4 +1,4 @@
-"""What a leader does, event by event. Member `a` leads; `b` and `c` are the others."""
+"""Event-by-event tests of the leader role. The leader is `a`; its followers are `b` and `c`."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What the core knows of the log, block by block."""
+"""Tests of `LogView`, the Raft core's record of the blocks in the log."""
 
 import pytest
 

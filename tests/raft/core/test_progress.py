@@ -1,4 +1,4 @@
-"""What the leader knows of one member, and what a majority has reached."""
+"""Tests of the leader's per-follower progress, flow control and quorum calculation."""
 
 import heapq
 

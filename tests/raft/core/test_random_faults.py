@@ -1,4 +1,4 @@
-"""Random faults against a cluster of cores: whatever happens, no invariant breaks and nothing acknowledged is lost."""
+"""Tests that random faults in a cluster of Raft cores break no invariant and lose no acknowledged write."""
 
 import pytest
 from tools.search.cores import CoreCluster, CoreNode

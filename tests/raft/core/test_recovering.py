@@ -1,4 +1,4 @@
-"""A member whose log has a hole: it keeps the log, votes for nobody, and votes again once refilled. protocol §1.2."""
+"""Tests of a member that lost log entries: it keeps its log, and votes only after catching up (protocol §1.2)."""
 
 from itertools import combinations
 

@@ -1,4 +1,4 @@
-"""How a leader brings the others up to date: probing, pipelining, limits, links. `a` leads; `b` and `c` follow."""
+"""Tests of log replication: probing, pipelining, limits and reconnects. The leader is `a`; `b` and `c` follow."""
 
 import pytest
 

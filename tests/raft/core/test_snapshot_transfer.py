@@ -1,6 +1,6 @@
-"""How a snapshot goes from a leader to a member that lacks what the leader's log no longer holds, event by event.
+"""Event-by-event tests of snapshot transfer to a follower that needs entries the leader has compacted.
 
-The scenarios snapshot_*.txt show whole conversations.
+The scenarios snapshot_*.txt show complete exchanges.
 """
 
 from itertools import pairwise

@@ -1,4 +1,4 @@
-"""Polls, votes and terms, event by event. Member `a`; the others are `b`, `c` and so on."""
+"""Event-by-event tests of pre-votes, votes and terms. The member under test is `a`; its peers are `b`, `c`, etc."""
 
 from collections.abc import Callable
 

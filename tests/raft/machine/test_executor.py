@@ -1,4 +1,4 @@
-"""What committed entries do, the same on every replica: protocol §4 and §5."""
+"""Tests of how every replica applies committed entries deterministically (protocol §4 and §5)."""
 
 from dataclasses import dataclass
 from typing import Any

@@ -1,4 +1,4 @@
-"""Timers in log time, and hooks of state machines that fail: protocol §4.3."""
+"""Tests of timers in log time, and of state machine hooks that raise (protocol §4.3)."""
 
 import pytest
 

@@ -1,4 +1,7 @@
-"""Levels in the replicated half of a server: raised at one index, kept in snapshots, never beyond what it knows."""
+"""Tests of feature levels in the replicated state.
+
+A level is raised at one log index, is stored in snapshots, and never exceeds the level that the member supports.
+"""
 
 from dataclasses import dataclass
 from typing import Any

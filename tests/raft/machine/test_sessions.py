@@ -1,4 +1,4 @@
-"""What a session keeps until its client has acknowledged it: results and events."""
+"""Tests of the results and events that a server session retains until its client acknowledges them."""
 
 import sys
 from collections import deque

@@ -1,4 +1,4 @@
-"""The records of a snapshot, and what a state machine must keep to so that it can be taken and restored."""
+"""Tests of snapshot records, and of the rules that a state machine must follow to be saved and restored."""
 
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, ClassVar

@@ -1,4 +1,4 @@
-"""What machines of a class share: tables of operations, and the attributes that are in a snapshot."""
+"""Tests of the operation tables that state machines of one class share, and of attributes in snapshots."""
 
 from collections.abc import Callable, Iterable
 from types import SimpleNamespace

@@ -1,4 +1,4 @@
-"""What is saved of members that cannot go on, and what is said to be lost."""
+"""Tests of the data that `repair` saves from failed members, and of the losses that it reports."""
 
 import random
 from collections.abc import Sequence

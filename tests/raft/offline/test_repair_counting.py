@@ -1,4 +1,4 @@
-"""Which directories `repair` counts before it says that nothing is lost."""
+"""Tests of which directories `repair` counts toward a quorum before it reports that nothing is lost."""
 
 import asyncio
 import random

@@ -1,4 +1,4 @@
-"""A backup as the beginning of a new cluster: what it has, what it has not, and what it refuses. Protocol §8.8."""
+"""Tests of restoring a backup as a new cluster (protocol §8.8)."""
 
 import asyncio
 import random

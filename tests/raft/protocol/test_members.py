@@ -1,4 +1,4 @@
-"""Who has left is remembered for long, and not for ever: protocol §8.1."""
+"""Tests that a configuration remembers a bounded number of removed members (protocol §8.1)."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The bytes of a snapshot's records: chunks that are read by themselves, and records larger than a chunk."""
+"""Tests of snapshot record encoding: independently readable chunks, and records larger than a chunk."""
 
 from typing import Any
 
