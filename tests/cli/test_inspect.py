@@ -14,6 +14,7 @@ import copycat
 from copycat import ConsistencyLevel, PersistenceMode
 from copycat.access import Right
 from copycat.atomic import DistributedAtomicValue, DistributedCounter
+from copycat.cli.inspect import describe
 from copycat.cli.main import main
 from copycat.collections import DistributedMap, DistributedSet
 from copycat.coordination import DistributedLock, DistributedQueue, DistributedSemaphore, DistributedTopic
@@ -129,6 +130,14 @@ async def test_a_person_reads_the_same(tmp_path: Path, capsys: pytest.CaptureFix
     assert capsys.readouterr().out.startswith("1: INITIALIZE, term 1, log time ")
     assert main(["inspect", str(tmp_path), "--at", "end", "--resource", "limit"]) == 0
     assert '"value": 7' in capsys.readouterr().out
+
+
+async def test_member_that_has_not_voted_is_shown_with_a_vote_for_nobody(tmp_path: Path, shown: Shown) -> None:
+    await filled(tmp_path)
+    inspection = shown(tmp_path)
+    inspection["metadata"]["vote"] = None
+
+    assert ", vote for nobody, " in describe(inspection)
 
 
 async def test_a_member_that_halted_for_its_state_says_so_and_shows_what_it_put_aside(
@@ -300,10 +309,10 @@ async def test_what_is_not_there_is_refused_saying_what_is(
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        (["--resource", "users"], "--resource goes with --at"),
+        (["--resource", "users"], "--resource requires --at"),
         (["--at", "soon"], "write an index"),
         (["--records", "x"], "write FROM or FROM:TO"),
-        (["--records", "5:2"], "2 lies before 5"),
+        (["--records", "5:2"], "2 is less than 5"),
         (["--at", "end", "--machine", "a:B", "--resources", "c:D"], "either --resources or --machine"),
     ],
 )
@@ -325,7 +334,7 @@ async def test_a_file_that_says_nothing_alone_is_not_called_damaged(
     assert len(files) > 3
     for file in files:
         assert main(["inspect", str(file)]) == 1
-        assert f"{file} belongs to a data directory: look into that, {tmp_path}" in capsys.readouterr().err
+        assert f"{file} belongs to a data directory: inspect {tmp_path} instead" in capsys.readouterr().err
 
 
 def test_a_place_without_data_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

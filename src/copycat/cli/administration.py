@@ -1,5 +1,6 @@
-"""The commands about users: `access`, `grant`, `revoke`, `user` and `quota`. Each asks a cluster once, without a
-session.
+"""The commands that manage users: `access`, `grant`, `revoke`, `user` and `quota`.
+
+Each sends a single request to the cluster, without a session.
 """
 
 import asyncio
@@ -36,33 +37,43 @@ from copycat.util.options import SIZES, amount_of
 
 T = TypeVar("T")
 
-SETTINGS = (*CLUSTER, timeout(30.0, "how long to try (30)"))
+SETTINGS = (*CLUSTER, timeout(30.0, "how long to keep trying (default: 30)"))
 RIGHTS = (
     Argument("user", metavar="USER", help="the name in the user's certificate"),
-    Argument("rights", metavar="RIGHTS", help="read, write, create, lock, backup, metrics, administer; with commas"),
-    Argument("path", metavar="PATH", nargs="?", default="", help="this path and all below it (everywhere)"),
+    Argument(
+        "rights", metavar="RIGHTS", help="comma-separated: read, write, create, lock, backup, metrics, administer"
+    ),
+    Argument(
+        "path", metavar="PATH", nargs="?", default="", help="this path and all paths below it (default: all paths)"
+    ),
     JSON,
 )
 
 STATUSES = """\
-exit status: 0 done; 1 not done: the message says why; 2 wrong usage; 3 no answer from the cluster.
+exit status: 0 success; 1 failed (see the message); 2 usage error; 3 no response from the cluster.
 """
 
 
 class Inquirer:
-    """Asks members, without a session: what `Access` needs."""
+    """Sends the admin commands of an `Access` object to the cluster without opening a session."""
 
     def __init__(self, transport: Transport, members: Iterable[Member]) -> None:
         self._transport = transport
         self._addresses = [Address(member.host, member.port) for member in members]
 
     async def administer(self, act: Act, *arguments: str | int, timeout: float | None) -> Any:
-        """Administer as `RaftClient.administer` does."""
+        """Send an admin command and return its result, like `RaftClient.administer`."""
         return (await administer(self._transport, self._addresses, AccessRequest(act, [*arguments]), timeout)).found
 
 
 def ask(options: Namespace, do: Callable[[Access], Awaitable[T]]) -> T:
-    """Return the result of `do`. Raises SettingError without members; and what Access raises."""
+    """Run `action` with an `Access` object for the command's target cluster, and return the result.
+
+    Errors from `Access` propagate.
+
+    Raises:
+        SettingError: If the user named no members.
+    """
 
     async def work() -> T:
         async with reached(options) as (members, way):
@@ -76,12 +87,16 @@ def ask(options: Namespace, do: Callable[[Access], Awaitable[T]]) -> T:
 
 
 def read_rights(text: str) -> Right:
-    """The rights of a list. Raises SettingError."""
+    """Parse a comma-separated list of rights.
+
+    Raises:
+        SettingError: If a name is not a right.
+    """
     known = {str(each.name).lower(): each for each in Right}
     rights = Right(0)
     for name in text.split(","):
         if name not in known:
-            raise SettingError(f"{name!r} is no right: there are {', '.join(known)}")
+            raise SettingError(f"{name!r} is not a right: choose from {', '.join(known)}")
         rights |= known[name]
     return rights
 
@@ -93,27 +108,31 @@ ACCESS_EPILOG = f"""\
 example: copycat access watch --members 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003
          copycat access log --user orders --since 2h
 
-watch      refuse nothing; `copycat access log` shows what would be refused
-on         refuse what was not granted
+watch      refuse nothing, but record in `copycat access log` which requests would be refused
+on         refuse requests that need a right that was not granted
 off        allow everything to every user
-show       list what is granted
-log        list who changed permissions, members and backups, and what was refused, in order of time (UTC)
-open-etcd  let in all clients of etcd again, after the last right at the path etcd was revoked
+show       list the granted rights
+log        list changes to permissions, members and backups, and refused requests, in chronological order (UTC)
+open-etcd  admit all etcd clients again, after the last right at the path etcd was revoked
 
-JSON: mode; of show also grants, revoked (by number, the latest user), revoked_certificates (every user and serial, if
-there are any) and etcd_stays_closed; of log acts and refusals; of open-etcd nothing.
+JSON: mode. For show, also grants, revoked (the latest user for each serial number), revoked_certificates (every user
+and serial, if there are any) and etcd_stays_closed. For log, acts and refusals. For open-etcd, no fields.
 
 {STATUSES}"""
 
 
 def _moment(text: str) -> datetime:
-    """Read a time, in UTC unless it names a zone, or how long ago it was. Raises ArgumentTypeError."""
+    """Parse an ISO 8601 time, which defaults to UTC, or a duration before now, such as 2h.
+
+    Raises:
+        ArgumentTypeError: If the text is neither.
+    """
     try:
         if text[-1:].isalpha() and text[-1] != "Z":
             return datetime.now(UTC) - timedelta(seconds=duration(text))
         moment = datetime.fromisoformat(text)
     except (ValueError, OverflowError):
-        raise ArgumentTypeError(f"{text!r} is no time: write how long ago, 15m, 6h, 1d, or 2026-12-20T06:00") from None
+        raise ArgumentTypeError(f"{text!r} is not a time: write an age (15m, 6h, 1d) or 2026-12-20T06:00") from None
     return moment if moment.tzinfo else moment.replace(tzinfo=UTC)
 
 
@@ -122,17 +141,21 @@ def _moment(text: str) -> datetime:
     settings=SETTINGS,
     epilog=ACCESS_EPILOG,
     arguments=(
-        Argument("action", choices=[*map(str, Mode), "show", "log", "open-etcd"], help="what to do"),
-        Argument("--user", metavar="NAME", help='with log: only what this user, or member/ID, did; "": no certificate'),
-        Argument("--since", metavar="TIME", type=_moment, help="with log: the start, as 2h or 2026-12-20T06:00"),
-        Argument("--until", metavar="TIME", type=_moment, help="with log: the end"),
+        Argument("action", choices=[*map(str, Mode), "show", "log", "open-etcd"], help="the action to perform"),
+        Argument(
+            "--user",
+            metavar="NAME",
+            help='with log: only entries of this user or member/ID; "" selects callers without a certificate',
+        ),
+        Argument("--since", metavar="TIME", type=_moment, help="with log: the start time, as 2h or 2026-12-20T06:00"),
+        Argument("--until", metavar="TIME", type=_moment, help="with log: the end time"),
         JSON,
     ),
 )
 def access(options: Namespace) -> int:
-    """Do it, or show it."""
+    """Set the permission mode, print the grants or the access log, or reopen the etcd gateway to all clients."""
     if options.action != "log" and (options.user, options.since, options.until) != (None, None, None):
-        raise SettingError("--user, --since and --until go with `copycat access log`")
+        raise SettingError("--user, --since and --until are only for `copycat access log`")
     if options.since and options.until and options.since > options.until:
         raise SettingError("--since is later than --until")
     if options.action == "show":
@@ -152,7 +175,7 @@ def access(options: Namespace) -> int:
 
 
 def describe(grants: Grants) -> str:
-    """Describe the permissions in force, for a person."""
+    """Format the permission mode, the grants and the revoked certificates as text."""
     rows = [[user, path or "(everywhere)", names_of(rights)] for user, path, rights in _rows(grants)]
     lines = [f"permissions: {grants.mode}"]
     if rows:
@@ -164,14 +187,14 @@ def describe(grants: Grants) -> str:
 
 
 def _is_meant(options: Namespace, entry: Record | Refusal) -> bool:
-    """Whether it is of the user and the time that were asked for. Times count in whole seconds, as they are shown."""
+    """Return whether a log entry matches --user, --since and --until. Times are compared in whole seconds, as shown."""
     time = entry.time.replace(microsecond=0)
     is_own = options.user is None or entry.caller == (options.user and full_name(options.user))
     return is_own and (options.since or time).replace(microsecond=0) <= time <= (options.until or time)
 
 
 def describe_log(log: AccessLog) -> str:
-    """Describe what was done and refused, in order of time, for a person."""
+    """Format the admin commands and refused requests of the access log as text, in chronological order."""
     acts = [(each, f" ({each.serial or 'no certificate'}): {in_words(each.act, each.arguments)}") for each in log.acts]
     refusals = [
         (each, f": no right to {names_of(each.rights)} {place_of(each.path)}" + (each.attempt and f": {each.attempt}"))
@@ -212,8 +235,8 @@ def _log_facts(log: AccessLog) -> dict[str, Any]:
 GRANT_EPILOG = f"""\
 example: copycat grant orders read,write,create,lock orders
 
-The user orders may do all this at the path orders, and at all paths that begin with orders/.
-What was granted counts when permissions are on: `copycat access on`.
+This gives the user orders these rights at the path orders, and at all paths that begin with orders/. Grants are
+enforced only while permissions are on: `copycat access on`.
 
 JSON: user, rights and path.
 
@@ -221,13 +244,13 @@ JSON: user, rights and path.
 
 
 @Subcommand(
-    summary="give a user rights",
+    summary="grant rights to a user",
     settings=SETTINGS,
     epilog=GRANT_EPILOG,
     arguments=RIGHTS,
 )
 def grant(options: Namespace) -> int:
-    """Have it granted."""
+    """Grant rights to a user."""
     rights = read_rights(options.rights)
     ask(options, lambda access: access.grant(options.user, options.path, rights))
     where = options.path or "everywhere"
@@ -241,8 +264,8 @@ def grant(options: Namespace) -> int:
 REVOKE_EPILOG = f"""\
 example: copycat revoke orders write orders
 
-Takes what was granted at this very path; what holds from above stays. `copycat access show` lists all grants.
-The user's sessions end, and its programs begin new ones.
+Revokes rights that were granted at exactly this path; rights inherited from a parent path remain. `copycat access show`
+lists all grants. The user's sessions end, and the user's programs open new sessions.
 
 JSON: user, rights and path.
 
@@ -250,13 +273,13 @@ JSON: user, rights and path.
 
 
 @Subcommand(
-    summary="take rights from a user",
+    summary="revoke rights from a user",
     settings=SETTINGS,
     epilog=REVOKE_EPILOG,
     arguments=RIGHTS,
 )
 def revoke(options: Namespace) -> int:
-    """Have it revoked."""
+    """Revoke rights from a user."""
     rights = read_rights(options.rights)
     ask(options, lambda access: access.revoke(options.user, options.path, rights))
     where = f"at {in_line(options.path)}" if options.path else "granted for everywhere"
@@ -270,9 +293,9 @@ def revoke(options: Namespace) -> int:
 USER_EPILOG = f"""\
 example: copycat user revoke orders 4F2A
 
-The certificate with this number, in hexadecimal, is refused from now on. Other certificates of the same user stay
-valid. `copycat access log` shows the number of each certificate that has administered. The name of member a is
-member/a.
+The certificate with this hexadecimal serial number is refused from now on. Other certificates of the same user stay
+valid. `copycat access log` shows the serial number of each certificate that was used for an admin command. For a
+member, NAME is member/ followed by its id, such as member/a.
 
 JSON: user and serial.
 
@@ -284,14 +307,14 @@ JSON: user and serial.
     settings=SETTINGS,
     epilog=USER_EPILOG,
     arguments=(
-        Argument("action", choices=["revoke"], help="what to do"),
+        Argument("action", choices=["revoke"], help="the action to perform"),
         Argument("name", metavar="NAME", help="the name in the certificate"),
-        Argument("serial", metavar="SERIAL", help="the number of the certificate"),
+        Argument("serial", metavar="SERIAL", help="the serial number of the certificate"),
         JSON,
     ),
 )
 def user(options: Namespace) -> int:
-    """Have it revoked."""
+    """Revoke a certificate."""
     ask(options, lambda access: access.revoke_certificate(options.name, options.serial))
     facts = {"user": options.name, "serial": options.serial}
     return tell(options, f"certificate {options.serial} of {in_line(options.name)} is revoked", facts)
@@ -305,43 +328,45 @@ example: copycat quota
          copycat quota set --path orders --entries 100000 --bytes 64000000
          copycat quota set --user orders --sessions 50 --commands 1000
 
-Beyond a quota, commands are refused, except those that remove data. `set` replaces an earlier quota of the same user or
-path, and `remove` ends it. Callers without a certificate share the quota of `--user ""`. A user who may not administer
-sees the quotas that can refuse its calls.
+Once a quota is exceeded, commands are refused, except for commands that remove data. `set` replaces any earlier quota
+of the same user or path, and `remove` deletes it. Callers without a certificate share the quota of `--user ""`. A user
+without the administer right sees only the quotas that apply to that user's calls.
 
-JSON: user, path and the numbers; without set and remove a list with user, path, limits, used and refusals.
+JSON: for set and remove, user, path and the limits; for show, a list with user, path, limits, used and refusals.
 
 {STATUSES}"""
 
 
 def _size(text: str) -> int:
-    """Raises ArgumentTypeError, whose message argparse shows."""
+    """Parse a number of bytes or a size such as 64MiB, raising ArgumentTypeError if it is invalid."""
     try:
         return int(text) if (size := amount_of(text, SIZES)) is None else size
     except ValueError:
-        raise ArgumentTypeError(f"{text!r} is no number of bytes, and no size such as 64MiB") from None
+        raise ArgumentTypeError(f"{text!r} is not a number of bytes or a size such as 64MiB") from None
 
 
 HEADINGS = ("entries", "bytes", "sessions", "commands/s")
 
 
 @Subcommand(
-    summary="limit how much a team may take, and show who uses how much",
+    summary="set quotas for users and paths, or show their usage",
     settings=SETTINGS,
     epilog=QUOTA_EPILOG,
     arguments=(
-        Argument("action", choices=["show", "set", "remove"], nargs="?", default="show", help="what to do (show)"),
-        Argument("--user", metavar="NAME", help="the name in the certificate"),
-        Argument("--path", metavar="PATH", help="this path and below"),
-        Argument("--entries", type=int, metavar="N", help="of all resources at the path"),
-        Argument("--bytes", type=_size, metavar="N", help="at the path, such as 64MiB"),
-        Argument("--sessions", type=int, metavar="N", help="of the user"),
-        Argument("--commands", type=int, metavar="N", help="a second, of the user or at the path"),
+        Argument(
+            "action", choices=["show", "set", "remove"], nargs="?", default="show", help="the action (default: show)"
+        ),
+        Argument("--user", metavar="NAME", help="the user to limit, as named in the certificate"),
+        Argument("--path", metavar="PATH", help="the path to limit, including all paths below it"),
+        Argument("--entries", type=int, metavar="N", help="the maximum number of entries in all resources at the path"),
+        Argument("--bytes", type=_size, metavar="N", help="the maximum size of the data at the path, such as 64MiB"),
+        Argument("--sessions", type=int, metavar="N", help="the maximum number of sessions of the user"),
+        Argument("--commands", type=int, metavar="N", help="the maximum commands per second, for the user or the path"),
         JSON,
     ),
 )
 def quota(options: Namespace) -> int:
-    """Set or remove one, or show all."""
+    """Set or remove a quota, or print all quotas with their usage."""
     team = {"user": options.user, "path": options.path}
     numbers = {
         "entries": options.entries,
@@ -368,7 +393,7 @@ def quota(options: Namespace) -> int:
 
 
 def describe_quotas(found: Sequence[Usage]) -> str:
-    """Describe who uses how much of what, for a person."""
+    """Format each quota's usage, limits and number of refusals as a table."""
     if not found:
         return "no quotas"
     rows = [

@@ -1,4 +1,4 @@
-"""`copycat bench`: how fast three servers on this host are, and what a put costs."""
+"""`copycat bench`: measures the throughput, latency and CPU cost of puts and gets."""
 
 import asyncio
 import json
@@ -26,21 +26,38 @@ SETTINGS = (
         metavar="N",
         parse=positive_integer,
         default=3,
-        help="how many rounds the medians are taken from (3)",
+        help="the number of rounds over which medians are taken (default: 3)",
     ),
-    Setting(name="seconds", metavar="S", parse=positive_duration, default=3.0, help="length of each measurement (3)"),
-    Setting(name="clients", metavar="N", parse=positive_integer, help="client processes when pipelined (1 and 4)"),
+    Setting(
+        name="seconds",
+        metavar="S",
+        parse=positive_duration,
+        default=3.0,
+        help="the duration of each measurement (default: 3)",
+    ),
+    Setting(
+        name="clients",
+        metavar="N",
+        parse=positive_integer,
+        help="the number of client processes for pipelined puts (default: 1 and 4)",
+    ),
     Setting(
         name="in-flight",
         metavar="N",
         parse=positive_integer,
-        help="how many operations each client has in flight (256 and 1024)",
+        help="how many operations each client has in flight (default: 256 and 1024)",
     ),
-    Setting(name="value-bytes", metavar="N", parse=positive_integer, default=100, help="size of a value (100)"),
+    Setting(
+        name="value-bytes",
+        metavar="N",
+        parse=positive_integer,
+        default=100,
+        help="the size of each value (default: 100)",
+    ),
     Setting(
         name="members",
         metavar="LIST",
-        help="measure this running cluster instead; writes to map copycat-bench, and deletes it in the end",
+        help="measure this running cluster instead; writes to the map copycat-bench, and deletes it afterwards",
     ),
     TLS,
 )
@@ -51,16 +68,16 @@ example: copycat bench --rounds 1 --seconds 2
 Without --members it starts three servers on this host, with data in a temporary directory. Each client is a separate
 process. CPU is the user and system time of whole processes, per operation.
 
-exit status: 0 measured; 1 could not; 2 wrong usage; 3 no answer from the cluster; 130 interrupted.
+exit status: 0 success; 1 failed; 2 usage error; 3 no response from the cluster; 130 interrupted.
 """
 
 KEYS = 10_000
-"""Each client writes and reads so many keys, over and over: the state stays small, the log grows."""
+"""The number of keys that each client writes and reads repeatedly, so that the state stays small as the log grows."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Case:
-    """One measurement: so many client processes doing one job."""
+    """One benchmark case: a job, and the number of client processes that run it concurrently."""
 
     name: str
     job: BenchJob
@@ -68,7 +85,7 @@ class Case:
 
 
 def cases_of(options: Namespace, addresses: str) -> list[Case]:
-    """Return the cases to measure."""
+    """Return the benchmark cases that the command's settings select."""
     one = BenchJob(
         members=addresses,
         kind="put",
@@ -92,7 +109,11 @@ def cases_of(options: Namespace, addresses: str) -> list[Case]:
 
 
 class Bench:
-    """Runs cases against a cluster. `servers` maps ids to process ids, of those that run on this host."""
+    """Runs benchmark cases against a cluster.
+
+    Args:
+        servers: The process id of each server that runs on this host, by member id.
+    """
 
     def __init__(
         self, addresses: str, servers: Mapping[str, int], progress: Callable[[str], None], tls: str | None = None
@@ -103,7 +124,10 @@ class Bench:
         self._tls = tls
 
     async def run(self, cases: Sequence[Case], rounds: int) -> list[dict[str, Any]]:
-        """The medians over `rounds` of every case. Rounds go through all cases, so that a slow minute hits all."""
+        """Run every case `rounds` times, and return the median results of each case.
+
+        Each round runs all cases, so that a temporary slowdown of the host affects them all.
+        """
         results: dict[str, list[dict[str, Any]]] = {case.name: [] for case in cases}
         for number in range(1, rounds + 1):
             for case in cases:
@@ -151,14 +175,14 @@ async def _on_this_host(options: Namespace, progress: Callable[[str], None]) -> 
 
 
 @Subcommand(
-    summary="measure puts and gets, and what they cost",
+    summary="measure the throughput, latency and CPU cost of puts and gets",
     settings=SETTINGS,
     epilog=EPILOG,
     prefix="COPYCAT_BENCH_",
     arguments=(JSON,),
 )
 def bench(options: Namespace) -> int:
-    """Measure and print."""
+    """Run the benchmark and print the results."""
 
     def progress(text: str) -> None:
         if not options.json:
@@ -180,7 +204,7 @@ def bench(options: Namespace) -> int:
 
 
 def describe(results: Sequence[Mapping[str, Any]]) -> str:
-    """The results as a Markdown table."""
+    """Format the benchmark results as a Markdown table."""
     head = ["", "per second", "median ms", "p99 ms", "leader µs", "follower µs", "client µs"]
     rows = [
         [

@@ -1,4 +1,4 @@
-"""`copycat certificates`: a CA for a cluster, and a file for each member and user."""
+"""`copycat certificates`: creates a CA for a cluster, and a certificate file for each member and user."""
 
 import json
 import re
@@ -21,14 +21,14 @@ SETTINGS = (
         metavar="IDS",
         is_list=True,
         default=(),
-        help="members to make a file for: a,b,c; a=host:port also names the host, for browsers and clients of etcd",
+        help="members that need a certificate: a,b,c; a=host:port also adds the host, for browsers and etcd clients",
     ),
-    Setting(name="users", metavar="NAMES", is_list=True, default=(), help="users to make a file for: orders,web"),
+    Setting(name="users", metavar="NAMES", is_list=True, default=(), help="users that need a certificate: orders,web"),
     Setting(
         name="directory",
         metavar="DIR",
         default=DIRECTORY,
-        help=f"the directory of the CA, created if missing ({DIRECTORY})",
+        help=f"the directory of the CA, created if missing (default: {DIRECTORY})",
     ),
     switch("renew", "replace the existing files of these members and users"),
 )
@@ -36,30 +36,30 @@ SETTINGS = (
 EPILOG = """\
 example: copycat certificates --members a,b,c --users orders
 
-The first call also makes a CA, and a file for the user admin. A process with one of these files can use the cluster,
-so copy each only to where it is needed. Keep ca.key here, or better offline: anyone who has it can make a certificate
-for any member or user.
+The first run also creates a CA, and a file for the user admin. Any process with one of these files can use the cluster,
+so copy each file only to where it is needed. Keep ca.key here, or better offline: anyone who has it can issue a
+certificate for any member or user.
 
-A certificate is valid for two years. Servers and clients log a warning from 30 days before its end. They use a replaced
-file within a minute, without a restart.
+A certificate is valid for two years. Servers and clients log a warning during the last 30 days before it expires. They
+pick up a replaced file within a minute, without a restart.
 
-JSON: files, with what each is for.
+JSON: files, which maps each file to its member or user.
 
-exit status: 0 made; 1 not made: the message says why; 2 wrong usage.
+exit status: 0 success; 1 failed (see the message); 2 usage error.
 """
 
-_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:\[\]#-]{0,63}")  # as ids of members are
+_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:\[\]#-]{0,63}")  # the same rule as for member ids
 
 
 @Subcommand(
-    summary="make certificates for members and users, for TLS",
+    summary="create TLS certificates for members and users",
     settings=SETTINGS,
     epilog=EPILOG,
     prefix="COPYCAT_CERTIFICATES_",
     arguments=(JSON,),
 )
 def certificates(options: Namespace) -> int:
-    """Make the files, and say where each goes."""
+    """Create the certificate files, and print where to copy each of them."""
     directory = Path(options.directory)
     made = make(directory, wanted_of(options), datetime.now(UTC), renew=options.renew, hosts=hosts_of(options))
     if options.json:
@@ -74,21 +74,25 @@ def certificates(options: Namespace) -> int:
 
 
 def wanted_of(options: Namespace) -> dict[str, Role]:
-    """Return who is to get a file. Raises SettingError."""
-    members = [text.partition("=")[0] for text in options.members]  # from a=host:port,... as well
+    """Return the role (member or user) of each name that needs a certificate.
+
+    Raises:
+        SettingError: If no name is given, a name is invalid, or a name is both a member and a user.
+    """
+    members = [text.partition("=")[0] for text in options.members]  # also accepts a=host:port
     wanted = dict.fromkeys(members, Role.MEMBER) | dict.fromkeys(options.users, Role.USER)
     if not wanted:
         raise SettingError("name who is to get a certificate: --members a,b,c --users orders")
     for name in wanted:
         if not _NAME.fullmatch(name):
-            raise SettingError(f"{name!r} is no name: give 1 to 64 letters, digits or '._:-', a letter or digit first")
+            raise SettingError(f"{name!r} is invalid: use 1 to 64 letters, digits or '._:-', a letter or digit first")
     if both := sorted(set(members).intersection(options.users)):
-        raise SettingError(f"{both[0]} is a member and a user, and both would have the same file: name one otherwise")
+        raise SettingError(f"{both[0]} is a member and a user, and both would have the same file: rename one of them")
     return wanted
 
 
 def hosts_of(options: Namespace) -> dict[str, str]:
-    """Return where members are, as far as that was said."""
+    """Return the host of each member that --members lists with an address."""
     places = {name: place for name, _, place in (text.partition("=") for text in options.members) if place}
     return {name: (place.rpartition(":")[0] or place).strip("[]") for name, place in places.items()}
 
@@ -96,13 +100,18 @@ def hosts_of(options: Namespace) -> dict[str, str]:
 def make(
     directory: Path, wanted: dict[str, Role], now: datetime, *, renew: bool, hosts: Mapping[str, str]
 ) -> dict[Path, tuple[Role, str]]:
-    """Write a file for each name, and make a CA if there is none; returns whose each file is.
-
-    Raises ConfigurationError, before anything is written, for files that are there already, or with `renew` are not;
-    for a CA that cannot be used; and when the package `cryptography` is missing.
+    """Write a certificate file for each name in `wanted`, creating a CA first if there is none.
 
     Args:
-        hosts: of members; one that is renewed keeps the host that its file names, and `b.2` that of `b`.
+        hosts: The host of each member. By default, a renewed certificate keeps the host in its old file, and `b.2`
+            inherits the host of `b`.
+
+    Returns:
+        The role and name for each file that was written.
+
+    Raises:
+        ConfigurationError: Before anything is written, if a file already exists (or, with `renew`, does not exist), the
+            CA is unusable, or the `cryptography` package is missing.
     """
     try:
         from copycat.cli.authority import KEY_FILE, Authority, host_in, write_secret
@@ -124,7 +133,7 @@ def make(
         if file.exists() and not renew:
             raise ConfigurationError(f"{file} is there already: leave it out, or give --renew to replace it")
         if renew and not file.exists():
-            raise ConfigurationError(f"{file} is not there to be renewed: leave out --renew to make it")
+            raise ConfigurationError(f"{file} does not exist: leave out --renew to create it")
     earlier = {name: file if renew else _replaced_file(role, name, directory) for file, (role, name) in files.items()}
     places = {name: hosts.get(name) or (host_in(file) if file else "") for name, file in earlier.items()}
     authority = Authority.new(now) if is_new else Authority.read(directory)
@@ -141,7 +150,7 @@ def make(
 
 
 def _replaced_file(role: Role, name: str, directory: Path) -> Path | None:
-    """The file of the member whose place this one takes, b.pem for b.2; None if there is none."""
+    """Return the certificate file of the member that `name` replaces, such as b.pem for b.2, or None."""
     replaced, _, number = name.rpartition(".")
     file = directory / f"{replaced}.pem"
     return file if role is Role.MEMBER and number.isdigit() and file.exists() else None

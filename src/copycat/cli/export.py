@@ -1,4 +1,4 @@
-"""`copycat export`: what the resources of a cluster hold, as lines of JSON."""
+"""`copycat export`: writes the contents of a cluster's resources as JSON Lines."""
 
 import asyncio
 import json
@@ -26,7 +26,7 @@ from copycat.raft.client.client import BACKUP_SECONDS, RaftClient
 
 SETTINGS = (
     *CLUSTER,
-    Setting(name="backup", metavar="FILE", help="export this backup instead, - is stdin; needs no server"),
+    Setting(name="backup", metavar="FILE", help="export this backup instead of a running cluster; - is stdin"),
     Setting(
         name="names",
         metavar="PATH",
@@ -39,23 +39,23 @@ SETTINGS = (
         metavar="TYPE",
         is_list=True,
         default=(),
-        help="only resources of these types: map, set, value, or the name of one of your own; may be repeated",
+        help="only resources of these types: map, set, value, or the name of a custom type; may be repeated",
     ),
     Setting(name="output", metavar="FILE", help="write to this file instead of stdout; it appears once it is complete"),
     FORCE,
-    timeout(BACKUP_SECONDS, "how long to look for a leader, and to wait for each of its answers (30)"),
+    timeout(BACKUP_SECONDS, "how long to wait for a leader, and for each of its responses (default: 30)"),
 )
 
 EPILOG = """\
 example: copycat export 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003 > state.jsonl
 
-The export has everything that was acknowledged before the command began. The cluster keeps working meanwhile. Entries
-that end with a session are left out; the first line and stderr say how many. `copycat import` writes the export into
-another cluster, of any release.
+The export contains every write that was acknowledged before the command started. The cluster keeps working meanwhile.
+Entries that are tied to a session are omitted; the first line of the export and stderr report how many. `copycat
+import` loads the export into another cluster of any release.
 
-JSON: path, index, resources, entries and left_out. The summary goes to stderr, and with --output to stdout.
+JSON: path, index, resources, entries and left_out. The summary goes to stderr, or to stdout with --output.
 
-exit status: 0 exported; 1 failed: the message says why; 2 wrong usage; 3 no answer from the cluster.
+exit status: 0 success; 1 failed (see the message); 2 usage error; 3 no response from the cluster.
 """
 
 WORDS: Final = {
@@ -65,11 +65,11 @@ WORDS: Final = {
     "topics": "topics",
     "timers": "timers of your own state machines",
 }
-"""What is left out, as people call it."""
+"""The label in the summary for each category of data that an export omits."""
 
 
 @Subcommand(
-    summary="write the contents of resources as lines of JSON",
+    summary="write the contents of resources as JSON Lines",
     settings=SETTINGS,
     epilog=EPILOG,
     arguments=(
@@ -78,8 +78,9 @@ WORDS: Final = {
     ),
 )
 def export(options: Namespace) -> int:
-    """Fetch the state unless there is a backup, write its lines, and say what they are."""
-    named = options.addresses or options.members  # these may be in the environment, for other commands
+    """Export a running cluster or a backup file, and print a summary."""
+    # --members does not conflict with --backup, because it may be set in the environment for other commands.
+    named = options.addresses or options.members
     if not (named or options.backup) or (options.addresses and options.backup):
         raise SettingError("name either the members: copycat export host:port,...; or a backup: --backup FILE")
     with nullcontext() if _goes_out(options) else writable(options.output) as path:
@@ -89,7 +90,7 @@ def export(options: Namespace) -> int:
 
 
 def _goes_out(options: Namespace) -> bool:
-    """Whether the lines go to stdout, as they are made."""
+    """Return whether the export is streamed to stdout instead of written to a file."""
     return not options.output or is_stdout(options.output)
 
 
@@ -123,11 +124,11 @@ def _write_out(lines: bytes) -> None:
     except BrokenPipeError:
         raise
     except OSError as error:
-        raise StorageError(f"stdout cannot be written: {error.strerror}; the export is not whole") from error
+        raise StorageError(f"stdout cannot be written: {error.strerror}; the export is incomplete") from error
 
 
 def describe(told: Export, options: Namespace) -> str:
-    """Describe what was exported, for a person or a program."""
+    """Format the summary of an export as text, or as JSON with --json."""
     if options.json:
         found = {"index": told.index, "resources": told.resources, "entries": told.entries, "left_out": told.left_out}
         return json.dumps({"path": options.output, **found})

@@ -1,5 +1,8 @@
-"""The commands about what sessions hold: `locks` shows who holds and who waits, `release` takes it from a holder that
-hangs, and `queue` shows the items of a queue."""
+"""The commands `locks`, `release` and `queue`.
+
+`locks` lists holders and waiters, `release` takes a lock away from a hung holder, and `queue` lists the items of a
+queue.
+"""
 
 import asyncio
 from argparse import Namespace
@@ -30,11 +33,12 @@ from copycat.util.options import Range
 EPILOG = f"""\
 example: copycat locks --members 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003
 
-Lists every lock, election, read-write lock and semaphore: who holds it, for how long and with which token, and who
-waits.
+Lists every lock, election, read-write lock and semaphore: who holds it, for how long and with which fencing token, and
+who is waiting.
 
-JSON: path, type, holding and waiting (how many), holders and line with the first 100 of each: session, name, token, and
-age_ms, which is null if it is unknown; that happens only to claims made before the levels of 0.10 were in force.
+JSON: path, type, holding and waiting (counts), and holders and line (the first 100 holders and waiters). Each of these
+has session, name, token and age_ms. age_ms is null only for requests made before the feature levels of 0.10 were
+active.
 
 {STATUSES}"""
 
@@ -43,11 +47,13 @@ SHOWN_MAX: Final = 3
 
 
 class PathClaims(NamedTuple):
-    """The claims at a path, held and waiting. Of many, only the first are in the lists.
+    """The holders and waiters of one lock, election or semaphore.
 
     Attributes:
-        holding: None where this user may not know.
-        waiting: None where this user may not know.
+        holder_count: The number of holders, or None if the user may not read the resource.
+        waiter_count: The number of waiters, or None if the user may not read the resource.
+        holders: The requests of the holders. A long list is truncated.
+        line: The requests in the wait queue. A long list is truncated.
     """
 
     path: str
@@ -59,16 +65,16 @@ class PathClaims(NamedTuple):
 
 
 @Subcommand(
-    summary="list locks and elections, who holds them, and who waits",
+    summary="list locks and elections with their holders and waiters",
     settings=(*SETTINGS, STALE),
     epilog=EPILOG,
     arguments=(
-        Argument("prefix", metavar="PREFIX", nargs="?", default="", help="only paths that begin with this"),
+        Argument("prefix", metavar="PREFIX", nargs="?", default="", help="only paths with this prefix"),
         JSON_LINES,
     ),
 )
 def locks(options: Namespace) -> int:
-    """List them."""
+    """Print each lock, election and semaphore with its holders and waiters."""
     found, names, scope = run_in_session(options, _list)
     if options.json:
         for each in found:
@@ -83,7 +89,7 @@ def locks(options: Namespace) -> int:
 
 
 def describe(claims: PathClaims, names: Mapping[int, str]) -> list[str]:
-    """A row for a person."""
+    """Return the table row for one lock: its path, type, holders and waiters."""
 
     def who(session: int, age_ms: int) -> str:
         return names.get(session, f"session {session}") + _since(age_ms)
@@ -125,7 +131,7 @@ def _as_dict(claim: list[int], names: Mapping[int, str]) -> dict[str, Any]:
 
 
 async def _list(shell: Shell, options: Namespace) -> tuple[list[PathClaims], dict[int, str], str]:
-    """Return the claims there are, the names of the sessions in them, and the scope of the list."""
+    """Return the state of each lock, the names of the sessions involved, and the qualifier for an empty listing."""
     there = [each for each in await shell.entries(options.prefix) if each.type_name in HELD]
     found: list[PathClaims] = []
     for start in range(0, len(there), CALLS_MAX):
@@ -142,7 +148,7 @@ async def _list(shell: Shell, options: Namespace) -> tuple[list[PathClaims], dic
 
 
 async def _ask(shell: Shell, listed: Listed) -> Any:
-    """None when it was deleted meanwhile."""
+    """Return the counts and lists of a lock's holders and waiters, or None if the lock was deleted in the meantime."""
     hidden: tuple[Any, ...] = None, None, [], []
     if not listed.is_readable:
         return hidden
@@ -161,12 +167,12 @@ async def _ask(shell: Shell, listed: Listed) -> Any:
 RELEASE_EPILOG = f"""\
 example: copycat release invoices 213 --members 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003
 
-For a client that holds a lock and hangs. End its process instead, if you can: threads, blocking code and programs that
-it has started cannot be cancelled from here, and may work next to the following holder.
+Use this if a client hangs while holding a lock. If you can, kill its process instead: this command cannot cancel
+threads, blocking code or child processes, which may keep running alongside the next holder.
 
-This ends the session of the holder, which loses everything that it holds. Its client cancels the body of `hold()`. The
-next in line follows when the session has timed out. With TOKEN, as `copycat locks` shows it, nothing happens if the
-lock has passed on since. It needs the rights read and administer.
+The command ends the holder's session, which loses everything that it holds. The client cancels the body of `hold()`.
+The next waiter gets the lock once the session has timed out. If you give TOKEN, as shown by `copycat locks`, nothing
+happens if the lock has changed hands since. The command needs the read and administer rights.
 
 JSON: path, token, session, name and within_ms.
 
@@ -174,17 +180,17 @@ JSON: path, token, session, name and within_ms.
 
 
 @Subcommand(
-    summary="take a lock from a client that hangs",
+    summary="take a lock away from a hung client",
     settings=SETTINGS,
     epilog=RELEASE_EPILOG,
     arguments=(
         Argument("path", metavar="NAME", help="the path of a lock, an election, a semaphore or a queue"),
-        Argument("token", metavar="TOKEN", nargs="?", type=int, help="the holder's token, if there are several"),
+        Argument("token", metavar="TOKEN", nargs="?", type=int, help="the fencing token of the holder to release"),
         JSON,
     ),
 )
 def release(options: Namespace) -> int:
-    """End the session of the holder, and say whose it was."""
+    """End the session of a lock's holder, and print which client it belonged to."""
     return run_in_session(options, _release)
 
 
@@ -222,11 +228,11 @@ def _why_no_holder(path: str, holding: int, token: int | None) -> str:
 QUEUE_EPILOG = f"""\
 example: copycat queue mail --members 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003
 
-Lists the items that workers have, the longest first; those that wait, the next first; and those that were set aside
-because they failed too often. It takes none.
+Lists the items that workers have taken (longest-held first), the waiting items (in delivery order), and the items that
+were set aside because they failed too often. The command does not take any items.
 
-JSON: state (taken, waiting or dead), id, item and attempts; age in seconds, and session and worker, or delay; of a dead
-one why.
+JSON: state (taken, waiting or dead), id, item and attempts. A taken item also has age in seconds, session and worker; a
+waiting item has age and delay; a dead item has why.
 
 {STATUSES}"""
 
@@ -235,7 +241,7 @@ LIMIT = Setting(
     metavar="N",
     parse=number_in(Range(1, 1000)),
     default=20,
-    help="the most items in each list (20)",
+    help="the maximum number of items in each list (default: 20)",
 )
 
 
@@ -246,7 +252,7 @@ LIMIT = Setting(
     arguments=(Argument("path", metavar="PATH", help="the path of a queue"), JSON_LINES),
 )
 def queue(options: Namespace) -> int:
-    """List them."""
+    """Print the taken, waiting and dead-lettered items of a queue."""
     lists = run_in_session(options, _items)
     if options.json:
         for state, (_, items) in lists.items():
@@ -265,12 +271,12 @@ def queue(options: Namespace) -> int:
 
 
 class ItemState(NamedTuple):
-    """The way to show items of one state.
+    """Describes how `copycat queue` prints the items in one state: taken, waiting or dead-lettered.
 
     Attributes:
-        fields: what they have in JSON besides.
-        heads: the same for people.
-        cells: the same for people.
+        fields: The additional JSON fields for this state.
+        headings: The additional table columns for this state.
+        cells: Returns an item's cells for those columns.
     """
 
     title: str
@@ -297,7 +303,7 @@ STATES: Final = {
 
 
 async def _items(shell: Shell, options: Namespace) -> dict[str, tuple[int, Sequence[Any]]]:
-    """By state: how many items there are, and the first of them."""
+    """Return the total count and the first `options.limit` items for each state: taken, waiting and dead."""
     kind, handle = await resource_at(shell, options.path)
     if not isinstance(handle, DistributedQueue):
         raise ResourceTypeError(f"{options.path!r} is a {kind.name}, not a queue: copycat get {options.path}")

@@ -1,4 +1,4 @@
-"""Caches, as `ResourceKind` asks for them."""
+"""The `ResourceAdapter` for caches."""
 
 from asyncio import Future
 from collections.abc import AsyncIterator, Iterable
@@ -26,7 +26,7 @@ from copycat.resource.state import rows
 
 
 class CacheKind(ResourceKind):
-    """A cache. An export has what is in it, and not its limit."""
+    """The adapter for `DistributedCache`. An export contains the cache's entries, but not its size limit."""
 
     name = "cache"
     handle = DistributedCache
@@ -72,7 +72,7 @@ class CacheKind(ResourceKind):
         if asked.key is None:
             raise ResourceTypeError(f"{asked.path!r} is a cache: name the key, copycat put {asked.path} KEY VALUE")
         if not await handle.put(asked.key, asked.value, guard=asked.guard):
-            raise CopycatError(f"{asked.path!r} may not have as much as this value has")
+            raise CopycatError(f"{asked.path!r} has a size limit that is too small for this value")
         return told(f"{in_line(asked.key)}: {in_line(asked.value)}", key=asked.key, value=asked.value)
 
     async def delete(self, handle: DistributedCache[Any, Any], asked: Asked) -> Told:

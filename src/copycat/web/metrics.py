@@ -1,7 +1,8 @@
-"""The metrics of a member. Each name exists from the start, at 0.
+"""The Prometheus metrics of a member. Every metric exists from startup, with the value 0.
 
-Labels are fixed words and ids of members: text that users choose could make any number of series. The one exception is
-the path of a queue, by which workers are scaled, and only so many of these are named.
+Label values are fixed words or member ids, because user-chosen text could create an unbounded number of series. The one
+exception is the path of a queue, which is needed to autoscale workers. Only a limited number of queues get their own
+series.
 """
 
 import asyncio
@@ -28,29 +29,29 @@ COUNTER = "counter"
 
 ROLES = ("forming", "follower", "candidate", "leader", "passive", "halted")
 REASONS = (Reason.GAP, Reason.OVERLOADED, Reason.TOO_LARGE, Reason.MALFORMED, Reason.NO_SPACE, Reason.NO_MEMORY)
-"""Why commands are rejected."""
+"""The reasons for rejecting commands, which are the label values of `copycat_rejected_total`."""
 
 SHIPPED, OTHER = "copycat.", "other"
-"""What the names of shipped types begin with, and the label of all others."""
+"""The prefix of built-in type names, and the label value under which all other resource types are counted."""
 
 QUEUES_MAX = 100
-"""So many queues have series of their own, the first by path. The others are added up under the path ""."""
+"""The number of queues, in order of path, that get their own series. The rest are summed under the path ""."""
 
 BUCKET_BITS = range(16, 35)
-"""Of the nanoseconds at which buckets end: from 65 µs to 17 s."""
+"""Histogram buckets end at 2**n nanoseconds for each n in this range, from 65 µs to 17 s."""
 
 BOUNDS = tuple((1 << bits) / 1e9 for bits in BUCKET_BITS)
-"""The same in seconds."""
+"""The upper bounds of the histogram buckets, in seconds."""
 
 BOUND_NAMES = tuple(map(repr, BOUNDS))
 
 
 @dataclass(frozen=True, slots=True)
 class Metric:
-    """A name with all its values, at one moment.
+    """A snapshot of one gauge or counter, with a value for each combination of labels.
 
     Attributes:
-        rows: by the values of the labels.
+        samples: Maps a tuple of label values to the metric's value.
     """
 
     name: str
@@ -62,10 +63,10 @@ class Metric:
 
 @dataclass(frozen=True, slots=True)
 class Durations:
-    """A histogram at one moment.
+    """A snapshot of a histogram of durations.
 
     Attributes:
-        buckets: how many took no longer than each of BOUNDS.
+        buckets: The cumulative count for each upper bound in `BUCKET_BOUNDS_SECONDS`.
     """
 
     name: str
@@ -76,19 +77,22 @@ class Durations:
 
 
 class Meter:
-    """Reads what one server counts. Used on its loop only, once it is open or halted."""
+    """Reads the metrics of one server. Use it only on the server's event loop, once the server is open or halted."""
 
     def __init__(self, server: RaftServer) -> None:
         self.server = server
         self._resources: dict[str, int] = {}
-        self._queues: list[tuple[str, int]] = []  # path and target, in order
-        self._seen: object = None  # what these were counted in
+        self._queues: list[tuple[str, int]] = []  # (path, resource id), sorted
+        self._seen: object = None  # identifies the set of resources that was last counted
 
     def read(self, *, names_paths: bool = True) -> list[Metric | Durations]:
-        """All of it.
+        """Return the current values of all metrics.
 
         Args:
-            names_paths: False adds all queues up. Raises ClosedError before the server is open.
+            include_paths: Whether queues are labelled with their paths. If False, all queues are summed in one series.
+
+        Raises:
+            ClosedError: If the server is not open yet.
         """
         server = self.server
         status = self.server.status()
@@ -97,14 +101,16 @@ class Meter:
         self._look_at_resources(driver)
         return [
             *_problems(server, status),
-            _one("entries_total", COUNTER, "Entries of clients that were written", server.health.history.written),
+            _one("entries_total", COUNTER, "Client entries written to the log", server.health.history.written),
             *_consensus(status, driver),
             *_storage(status, driver),
             *_memory(server),
             *_clients(status, driver),
             _by("resources", GAUGE, "Resources by type", "type", self._resources),
             *self._queue_lengths(driver, QUEUES_MAX if names_paths else 0),
-            Metric("build_info", GAUGE, "Always 1: what runs here", ("version", "id", "cluster"), {build: 1}),
+            Metric(
+                "build_info", GAUGE, "Always 1; labels identify this build", ("version", "id", "cluster"), {build: 1}
+            ),
         ]
 
     def _queue_lengths(self, driver: Driver | None, named: int) -> Iterator[Metric]:
@@ -115,11 +121,14 @@ class Meter:
             if isinstance(machine := hosts[target].machine, QueueMachine):
                 for counts, length in zip((waiting, aside), machine.lengths(), strict=True):
                     counts[path if number < named else ""] += length
-        yield _by("queue_items", GAUGE, "Items that wait; without a path: in all other queues", "path", waiting)
-        yield _by("queue_items_set_aside", GAUGE, "Items that failed too often, likewise", "path", aside)
+        yield _by("queue_items", GAUGE, "Waiting items; an empty path sums all other queues", "path", waiting)
+        yield _by("queue_items_set_aside", GAUGE, "Dead-lettered items, which failed too often", "path", aside)
 
     def _look_at_resources(self, driver: Driver | None) -> None:
-        """Counted again only when there are others: ids only grow, so their number and the newest one show that."""
+        """Recount the resources by type, and list the queues, if the set of resources has changed.
+
+        Resource ids only increase, so any change alters either the number of resources or the highest id.
+        """
         hosts = driver.executor.machines.hosts if driver is not None else {}
         seen = (id(hosts), len(hosts), max(hosts, default=0))
         if seen != self._seen:
@@ -134,16 +143,16 @@ def _problems(server: RaftServer, status: Status) -> Iterator[Metric | Durations
     health = server.health
     current = {problem.name for problem in status.problems}
     events = {name: count for name, count in health.problems.counts.items() if not name.endswith(OVER)}
-    yield _by("problem", GAUGE, "1 while this is wrong", "problem", {name: name in current for name in KINDS})
-    yield _by("events_total", COUNTER, "Problems that began, and what else has happened", "event", events)
-    yield _one("leader_changes_total", COUNTER, "How often another member led, or one again", health.leader_changes)
+    yield _by("problem", GAUGE, "1 while the problem is active", "problem", {name: name in current for name in KINDS})
+    yield _by("events_total", COUNTER, "Problems that started, and other events", "event", events)
+    yield _one("leader_changes_total", COUNTER, "Leader changes, including re-elections", health.leader_changes)
     yield _one(
         "certificate_end_timestamp_seconds",
         GAUGE,
-        "When its first certificate ends; 0 without TLS",
+        "Earliest expiry time of this member's certificates; 0 without TLS",
         health.certificate_end or 0,
     )
-    yield _durations("loop_lag_seconds", "How late the event loop was, looked at about once a second", health.lateness)
+    yield _durations("loop_lag_seconds", "Event loop lag, sampled about once a second", health.lateness)
 
 
 def _consensus(status: Status, driver: Driver | None) -> Iterator[Metric | Durations]:
@@ -156,10 +165,10 @@ def _consensus(status: Status, driver: Driver | None) -> Iterator[Metric | Durat
     commits = driver.commits.durations if driver is not None else Histogram()
     yield _by("role", GAUGE, "1 for the role of this member", "role", {name: name == status.role for name in ROLES})
     yield _one("has_leader", GAUGE, "Whether this member reaches a leader", status.leader is not None)
-    yield _one("term", GAUGE, "Term of consensus", status.term)
+    yield _one("term", GAUGE, "Current Raft term", status.term)
     yield _by("member_reachable", GAUGE, "Whether another member can be reached from here", "member", reachable)
-    yield _by("member_lag_entries", GAUGE, "Entries that a member lacks, as its leader knows", "member", lacking)
-    yield _durations("commit_duration_seconds", "From a leader's log to its state, for each block", commits)
+    yield _by("member_lag_entries", GAUGE, "Entries that a member lacks, as seen by the leader", "member", lacking)
+    yield _durations("commit_duration_seconds", "Time from appending a block to applying it, on the leader", commits)
 
 
 def _storage(status: Status, driver: Driver | None) -> Iterator[Metric | Durations]:
@@ -170,22 +179,24 @@ def _storage(status: Status, driver: Driver | None) -> Iterator[Metric | Duratio
         flushes = driver.flusher.durations
         needed = driver.snapshots.space.mark_bytes
         taken_ms = driver.snapshots.taker.newest_ms
-    yield _one("commit_index", GAUGE, "Last entry that is committed", status.commit_index)
-    yield _one("applied_index", GAUGE, "Last entry that the state has", status.applied_index)
+    yield _one("commit_index", GAUGE, "Index of the last committed entry", status.commit_index)
+    yield _one("applied_index", GAUGE, "Index of the last applied entry", status.applied_index)
     yield _one("snapshot_index", GAUGE, "Last entry in the newest snapshot", status.snapshot_index)
-    yield _one("snapshot_timestamp_seconds", GAUGE, "When that entry was written", taken_ms / 1000)
-    yield _one("checked_index", GAUGE, "Last entry at which this state was that of the majority", status.checked_index)
+    yield _one("snapshot_timestamp_seconds", GAUGE, "Time of the newest snapshot's last entry", taken_ms / 1000)
+    yield _one("checked_index", GAUGE, "Last index at which the state matched the majority", status.checked_index)
     yield _one("log_first_index", GAUGE, "First entry in the log", status.first_index)
-    yield _one("disk_free_bytes", GAUGE, "Room on the disk; 0 where it is not measured", status.free_bytes or 0)
-    yield _one("disk_needed_bytes", GAUGE, "With less room than this a leader takes no commands", needed)
+    yield _one("disk_free_bytes", GAUGE, "Free disk space; 0 if not measured", status.free_bytes or 0)
+    yield _one("disk_needed_bytes", GAUGE, "Free disk space below which a leader refuses commands", needed)
     yield _durations("flush_duration_seconds", "Flushes of the log to disk", flushes)
 
 
 def _memory(server: RaftServer) -> Iterator[Metric | Durations]:
     used = server.memory.used_bytes or 0
     limit = server.memory.limit_bytes
-    yield _one("memory_bytes", GAUGE, "What the process takes; 0 where it is not measured", used)
-    yield _one("memory_limit_bytes", GAUGE, "Beyond it a leader takes only removals; 0 for none", limit)
+    yield _one("memory_bytes", GAUGE, "Memory used by the process; 0 if not measured", used)
+    yield _one(
+        "memory_limit_bytes", GAUGE, "Memory use above which a leader accepts only removals; 0 for no limit", limit
+    )
 
 
 def _clients(status: Status, driver: Driver | None) -> Iterator[Metric | Durations]:
@@ -194,9 +205,9 @@ def _clients(status: Status, driver: Driver | None) -> Iterator[Metric | Duratio
     expired = driver.requests.expired if driver is not None else 0
     yield _one("sessions", GAUGE, "Open sessions of the cluster", status.sessions)
     yield _one("clients", GAUGE, "Clients connected to this member", status.clients)
-    yield _one("sessions_expired_total", COUNTER, "Sessions that ended by their timeout", expired)
-    yield _by("rejected_total", COUNTER, "Batches of commands that were not taken", "reason", rejected)
-    yield _one("protocol_errors_total", COUNTER, "Connections closed for what they sent", status.protocol_errors)
+    yield _one("sessions_expired_total", COUNTER, "Sessions that expired", expired)
+    yield _by("rejected_total", COUNTER, "Rejected batches of commands", "reason", rejected)
+    yield _one("protocol_errors_total", COUNTER, "Connections closed for protocol errors", status.protocol_errors)
 
 
 def _one(name: str, kind: str, text: str, value: float) -> Metric:
@@ -212,13 +223,13 @@ def _durations(name: str, text: str, histogram: Histogram) -> Durations:
     return Durations(name, text, buckets, histogram.count, histogram.total_ns / 1e9)
 
 
-# -- as text -----------------------------------------------------------------------------------------------------------
+# -- the text format ---------------------------------------------------------------------------------------------------
 
 TEXT_FORMAT = "text/plain; version=0.0.4; charset=utf-8"
 
 
 def as_text(metrics: Sequence[Metric | Durations]) -> bytes:
-    """The exposition format that Prometheus reads, and whatever else reads what is made for it.
+    """Encode metrics in the Prometheus text exposition format.
 
     Source: Prometheus documentation, "Exposition formats", version 0.0.4.
     """
@@ -235,7 +246,7 @@ def as_text(metrics: Sequence[Metric | Durations]) -> bytes:
     return "\n".join([*lines, ""]).encode()
 
 
-SERIES_KEPT = 1024  # whose names are written once
+SERIES_KEPT = 1024  # formatted series names
 
 _ESCAPES = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
 
@@ -260,12 +271,13 @@ ANSWER_SECONDS = 1.0
 
 
 class Collector:
-    """The metrics of `cc`, as prometheus-client wants them: `REGISTRY.register(Collector(cc))`.
-
-    Raises ConfigurationError for a client, which counts nothing, and without prometheus-client.
+    """Exposes a replica's metrics to prometheus-client: `REGISTRY.register(Collector(cc))`.
 
     Args:
-        cc: a Copycat with a replica, of `copycat` or `copycat.blocking`. It may be opened later.
+        cc: A Copycat with a replica, from `copycat` or `copycat.blocking`. It may be opened later.
+
+    Raises:
+        ConfigurationError: If `cc` is a client, which has no metrics, or prometheus-client is not installed.
     """
 
     def __init__(self, cc: Any) -> None:
@@ -273,7 +285,7 @@ class Collector:
             import prometheus_client.core as families
         except ImportError as error:
             raise ConfigurationError("Collector is for prometheus-client: pip install prometheus-client") from error
-        copycat = getattr(cc, "_awaited", cc)  # what one of copycat.blocking stands on
+        copycat = getattr(cc, "_awaited", cc)  # unwrap a blocking Copycat
         if not isinstance(copycat, Copycat) or not hasattr(copycat, "server"):
             raise ConfigurationError(f"{cc!r} has no replica, so it has no metrics: scrape the servers, with --http")
         self._families: Any = families
@@ -281,11 +293,11 @@ class Collector:
         self._meter: Meter | None = None
 
     def describe(self) -> list[Any]:
-        """Nothing: else a registry would collect once to see which names there are, before `cc` is open."""
+        """Return an empty list, so that the registry does not call `collect` on registration, before `cc` is open."""
         return []
 
     def collect(self) -> Iterator[Any]:
-        """All metrics as they are now; none while the replica is not open, or runs in another process."""
+        """Yield the current metrics, or nothing if the replica is not open or runs in another process."""
         for each in self._read():
             yield self._histogram(each) if isinstance(each, Durations) else self._family(each)
 
