@@ -1,4 +1,4 @@
-"""Rounds, medians and ratios."""
+"""Tests of the benchmark runner: rounds, medians and ratios."""
 
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

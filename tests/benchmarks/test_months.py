@@ -1,4 +1,4 @@
-"""The long run does all that it says, at a size from which nothing is learned, and notices what grows."""
+"""Tests of the soak benchmark: it performs all its steps at a tiny scale, and detects metrics that keep growing."""
 
 import sys
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Other systems: how they are started, and what is said when they are not there."""
+"""Tests of how benchmarks start other systems for comparison, and report those that are not installed."""
 
 import sys
 from pathlib import Path

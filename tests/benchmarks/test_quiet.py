@@ -1,4 +1,4 @@
-"""How busy the machine is, and whether it is worth waiting."""
+"""Tests of measuring CPU usage and waiting for the machine to become idle before a benchmark."""
 
 from pathlib import Path
 

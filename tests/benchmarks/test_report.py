@@ -1,4 +1,4 @@
-"""What is left of a run, to the letter."""
+"""Tests of the exact output of a benchmark run: Markdown reports, JSON files and charts."""
 
 import json
 from collections.abc import AsyncIterator

@@ -1,4 +1,4 @@
-"""Each benchmark runs, at sizes from which nothing is learned. No times are judged."""
+"""Smoke tests that run each benchmark at a tiny scale, without asserting on timings."""
 
 import shlex
 import sys

@@ -1,4 +1,4 @@
-"""The table of ten times the size can be measured, at a size from which nothing is learned. No times are judged."""
+"""Smoke test that runs the `tenfold` scaling benchmark at a tiny scale, without asserting on timings."""
 
 import sys
 from pathlib import Path

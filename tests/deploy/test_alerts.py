@@ -1,4 +1,4 @@
-"""Alerts and dashboard: Prometheus takes them, and whatever they ask for exists."""
+"""Tests that Prometheus accepts the alert rules and dashboard queries, and that the metrics they use exist."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""Each trouble of a cluster that can be had in virtual time, and its runbook, followed to the letter."""
+"""Tests that reproduce cluster problems in virtual time and resolve them by following each runbook exactly."""
 
 import asyncio
 import re

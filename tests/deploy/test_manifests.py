@@ -1,4 +1,7 @@
-"""Image, compose, systemd and Kubernetes: members start with what these files say, and find one another."""
+"""Tests of the deployment files for Docker, Compose, systemd and Kubernetes.
+
+Members must start with the settings in these files and discover each other.
+"""
 
 import re
 import shlex

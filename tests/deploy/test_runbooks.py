@@ -1,4 +1,4 @@
-"""The runbooks: one for each problem, each of which begins with what not to do."""
+"""Tests that every problem has a runbook, and that each runbook begins with a "Do not" warning."""
 
 import ast
 import re

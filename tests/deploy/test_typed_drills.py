@@ -1,4 +1,4 @@
-"""Each trouble of real servers, and its runbook, followed to the letter, with the commands that it has people type."""
+"""Tests that reproduce problems on real servers and resolve them with the exact commands in each runbook."""
 
 import asyncio
 import os

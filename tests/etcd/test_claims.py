@@ -1,4 +1,4 @@
-"""etcd's own locks and elections: one holder at a time, in the order of the calls, and none that nobody wants."""
+"""Tests of etcd's lock and election APIs: mutual exclusion, FIFO order, and removal of abandoned requests."""
 
 import asyncio
 

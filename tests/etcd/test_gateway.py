@@ -1,4 +1,4 @@
-"""etcd's calls over HTTP, on a simulated cluster: what they answer, who is refused, and what a lost majority does."""
+"""Tests of etcd's HTTP API on a simulated cluster: responses, access checks and loss of quorum."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,4 +1,4 @@
-"""The gateway answers as etcd's own does, to the last field: the same requests to both, and the same watches."""
+"""Tests that send the same requests and watches to the gateway and to real etcd, and compare every field."""
 
 import json
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""Callers by gRPC hear in their own protocol what is missing."""
+"""Tests that gRPC clients receive a gRPC error that names the missing dependency when `h2` is not installed."""
 
 import subprocess
 import sys

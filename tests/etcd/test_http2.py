@@ -1,4 +1,4 @@
-"""What is quicker than in h2 says the same to a client as h2."""
+"""Tests that the optimized HTTP/2 code behaves like the `h2` library from a client's point of view."""
 
 from random import Random
 

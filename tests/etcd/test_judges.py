@@ -1,6 +1,6 @@
-"""Programs written for etcd, on Copycat: they know nothing of it, and are their own judges.
+"""Compatibility tests that run unmodified etcd clients, and their own test suites, against Copycat.
 
-`make judges` installs them, and runs this. PostgreSQL is Debian's.
+`make judges` installs the clients and runs this file. PostgreSQL comes from Debian's package.
 """
 
 import asyncio

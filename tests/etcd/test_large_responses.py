@@ -1,4 +1,4 @@
-"""Large responses leave in pieces, with the same bytes as small ones, and ranges in flight share their records."""
+"""Tests of large etcd responses: chunking does not change the bytes, and in-flight ranges share their records."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""The same requests have the same answers as etcd's own, revision by revision."""
+"""Tests that the store returns the same responses as real etcd to the same requests, at every revision."""
 
 from base64 import b64decode
 from collections.abc import Iterator

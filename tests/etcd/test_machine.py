@@ -1,4 +1,7 @@
-"""etcd's keys, leases and history on a server, in every replay; `test_like_etcd` compares the answers with etcd's."""
+"""Tests of the etcd state machine: keys, leases, history and deterministic replay.
+
+`test_like_etcd` compares the responses with those of real etcd.
+"""
 
 from random import Random
 from typing import Any

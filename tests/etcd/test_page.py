@@ -1,4 +1,4 @@
-"""The service in the page about etcd answers."""
+"""Test that the example service in the etcd documentation starts and answers requests."""
 
 import re
 import subprocess

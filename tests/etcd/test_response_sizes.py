@@ -1,4 +1,4 @@
-"""The size of a response that is too large is exact, and is found without visiting each record of each range."""
+"""Tests that the size of an oversized response is calculated exactly, without visiting every record of every range."""
 
 from random import Random
 from typing import Any

@@ -1,4 +1,4 @@
-"""What programs hold of a store that speaks etcd: whole answers, etcd's refusals, and every change."""
+"""Tests of the `EtcdStore` handle: complete range responses, etcd's errors, and the stream of changes."""
 
 import asyncio
 from collections.abc import AsyncIterator

@@ -1,4 +1,4 @@
-"""Watches over HTTP tell every change of their keys, once and in order, whoever reads slowly and whoever dies."""
+"""Tests that HTTP watches deliver every change once and in order, despite slow clients and member crashes."""
 
 import asyncio
 from typing import Any

@@ -1,4 +1,7 @@
-"""Whatever a client gets into the log: no member stops, every replica answers alike, and the next client is served."""
+"""Fuzz tests that apply arbitrary client commands to replicas.
+
+No member may halt, all replicas must return the same results, and the next client must still be served.
+"""
 
 import pytest
 from hypothesis import given

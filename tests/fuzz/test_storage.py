@@ -1,4 +1,7 @@
-"""Whatever a disk gives back: what was written or less of it, or a documented error; and the next opening agrees."""
+"""Fuzz tests that read corrupted files.
+
+Recovery must return all or part of the written data, or raise a documented error. Reopening must give the same result.
+"""
 
 import struct
 import zlib

@@ -1,5 +1,7 @@
-"""Whatever comes over a connection: each reader gives what it found or its documented error, for work and memory in
-proportion to what came."""
+"""Fuzz tests of the decoders for network input.
+
+Each decoder must return a value or raise its documented error, using time and memory proportional to the input.
+"""
 
 import contextlib
 import itertools

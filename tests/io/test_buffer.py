@@ -1,4 +1,4 @@
-"""Buffers: positions, limits, growth and every width of number."""
+"""Tests of `Buffer`: positions, limits, growth and all numeric types."""
 
 import struct
 from collections.abc import Callable

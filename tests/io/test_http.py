@@ -1,4 +1,4 @@
-"""The helpers of our ASGI applications: bodies with a limit, answers, streams that end, and who it is that calls."""
+"""Tests of the ASGI helpers: size-limited request bodies, responses, streaming, and checks of the client's origin."""
 
 import asyncio
 from collections.abc import AsyncIterator

@@ -1,4 +1,4 @@
-"""Canonical keys, values that come back as they were, and bytes that cannot do harm."""
+"""Tests of `Serializer`: canonical key encoding, value round trips, and safe decoding of malformed input."""
 
 import enum
 import importlib.metadata

@@ -1,4 +1,4 @@
-"""Calculated sizes equal the lengths of the encodings, and a bounded encoding equals an unbounded one."""
+"""Tests that calculated sizes equal encoded lengths, and that size-limited encoding matches unlimited encoding."""
 
 import enum
 import tracemalloc

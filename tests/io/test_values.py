@@ -1,4 +1,4 @@
-"""Containers of many objects are written together, and their bytes are those of one after the other."""
+"""Tests that bulk encoding of large containers gives the same bytes as encoding each element separately."""
 
 import dataclasses
 from dataclasses import dataclass, field

@@ -1,4 +1,4 @@
-"""A new type of resource needs a class, a kind and a row in the table: then commands and the console know it."""
+"""Tests that the CLI and the console support a new resource type, given its class, adapter and table entry."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""Keys and values are JSON that other programs read, and come back as the very bytes they were."""
+"""Tests that keys and values convert to standard JSON and back to identical bytes."""
 
 import json
 from datetime import UTC, date, datetime, time, timedelta

@@ -1,4 +1,4 @@
-"""What is there already is safe from an import, and an import that was interrupted goes on."""
+"""Tests that an import protects existing data, and that an interrupted import can be resumed."""
 
 import asyncio
 from collections.abc import Callable

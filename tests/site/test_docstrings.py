@@ -1,4 +1,4 @@
-"""The API pages show the options of a constructor as its arguments."""
+"""Tests that the API pages show a constructor's options as its arguments."""
 
 from inspect import signature
 from pathlib import Path

@@ -1,6 +1,6 @@
-"""What users of other systems type into the search of the site leads them to the right page.
+"""Tests that the site's search finds the right page for terms that users of other systems would type.
 
-It asks the site that `make docs` has built, in CI just before.
+The tests query the site built by `make docs`, which CI runs just before them.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""The page of settings has each under all its names, with its meaning."""
+"""Tests that the settings page lists each setting with all its names and its description."""
 
 from tools.site.settings import meaning_in, page
 

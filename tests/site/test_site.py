@@ -1,4 +1,4 @@
-"""Every link on the site leads somewhere there, and every page fits the screen."""
+"""Tests that every link on the documentation site has a target, and that pages fit the screen."""
 
 from pathlib import Path
 

@@ -1,6 +1,6 @@
-"""The limits of an HTTP port, with both of uvicorn's parsers, on both event loops, with and without TLS.
+"""Tests of the limits of an HTTP port, with both uvicorn parsers, on both event loops, with and without TLS.
 
-No test measures time. A limit is made short where a connection must close, and long where it must not.
+No test measures time. A timeout is made short where a connection must close, and long where it must not.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""The console's answers: who may look, and what is shown of a cluster, without changing anything in it."""
+"""Tests of the web console's endpoints: access control, and the read-only views of a cluster."""
 
 import asyncio
 import os

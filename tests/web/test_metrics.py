@@ -1,4 +1,4 @@
-"""Metrics: the names of the manual exist from the start, tools read them, and they count what happens."""
+"""Tests that the documented metrics exist from startup, are readable by Prometheus tools, and reflect activity."""
 
 import asyncio
 import re

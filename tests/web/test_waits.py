@@ -1,4 +1,7 @@
-"""The notice of what is held for long while somebody waits. It costs the same however many locks there are."""
+"""Tests of the console's notice about long-held locks with waiters.
+
+The cost of computing the notice is bounded, however many locks exist.
+"""
 
 from collections.abc import Sequence
 from typing import Any

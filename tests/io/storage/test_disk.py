@@ -1,4 +1,4 @@
-"""The disk of the operating system behind the small interface."""
+"""Tests of `OsDisk` and `OsFile`, which implement the disk interface with system calls."""
 
 import errno
 import fcntl

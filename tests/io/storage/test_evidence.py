@@ -1,4 +1,7 @@
-"""A state put aside for a person to look at: whole or not there, and no start believes in it."""
+"""Tests of evidence files, which save a member's state for an operator to inspect.
+
+An evidence file is written atomically, and recovery never loads it as a snapshot.
+"""
 
 from collections.abc import Iterator
 from random import Random

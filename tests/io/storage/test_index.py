@@ -1,4 +1,4 @@
-"""What the log remembers in memory: recent records, terms, and where old records are."""
+"""Tests of the log's in-memory structures: the record cache, the term index and the index of record offsets."""
 
 import pytest
 

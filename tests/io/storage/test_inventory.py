@@ -1,4 +1,4 @@
-"""What an opening finds in a directory, what it makes of it, and what it leaves."""
+"""Tests of opening a log directory: which segments are found, how they are recovered, and which files remain."""
 
 import logging
 import random

@@ -1,4 +1,4 @@
-"""A directory that is moved, emptied, exchanged or visited by root while a process has it open."""
+"""Tests of a locked data directory that is moved, emptied, replaced or accessed by root."""
 
 import fcntl
 import os

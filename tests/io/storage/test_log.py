@@ -1,4 +1,4 @@
-"""The log: order, reading, flushing, truncation, rolling over."""
+"""Tests of the log: appending, reading, flushing, truncation and segment rollover."""
 
 import errno
 import random

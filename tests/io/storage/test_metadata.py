@@ -1,4 +1,4 @@
-"""Term, vote and identity: two copies, of which one is always sound."""
+"""Tests of `MetadataStore`, which stores term, vote and identity in two copies so that one is always valid."""
 
 import errno
 import os

@@ -1,4 +1,7 @@
-"""A flush that the host does not let write is planned anew, in other files, and nothing acknowledged is lost."""
+"""Tests of flushes that fail because the disk is full or the operating system refuses an operation.
+
+The log plans the flush again in new files, and loses no acknowledged block.
+"""
 
 import errno
 import os

@@ -1,4 +1,4 @@
-"""Opening a log that stands on a snapshot: what both make together, and what is lost when one of them is."""
+"""Tests of opening a log together with a snapshot, including when either is missing or corrupt."""
 
 import logging
 import random

@@ -1,4 +1,4 @@
-"""Where records go: segments rolled over, generations, flushes, and zeros ahead."""
+"""Tests of how the log places records on disk: segment rollover, generations, flushes and preallocation."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Reading blocks back: limits, what is no longer cached, and what has rotted since."""
+"""Tests of reading blocks from the log: limits, uncached blocks, and corruption after the write."""
 
 import random
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""Records: a block to bytes and back, and every way in which bytes are not a record."""
+"""Tests of encoding blocks as log records, decoding them, and rejecting invalid records."""
 
 import struct
 import zlib

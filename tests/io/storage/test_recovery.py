@@ -1,4 +1,4 @@
-"""What a crash or rot leaves, and what the log makes of it."""
+"""Tests of log recovery after crashes and disk corruption."""
 
 import random
 import struct

@@ -1,4 +1,4 @@
-"""Segment files: their headers, names, birth, and the zeros written ahead."""
+"""Tests of segment files: headers, file names, creation and preallocation."""
 
 import errno
 import random

@@ -1,4 +1,4 @@
-"""A log that stands on a snapshot: where it begins, what is discarded, and resets."""
+"""Tests of a log that starts after a snapshot: its base, discarding old blocks, and resets."""
 
 import random
 from concurrent.futures import Future, ThreadPoolExecutor

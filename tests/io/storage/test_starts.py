@@ -1,4 +1,4 @@
-"""What the starts of a program leave in its directory: one that runs for a moment, and often, fills no disk."""
+"""Tests that frequent restarts of a short-lived program do not fill the disk with log segments."""
 
 import contextlib
 import errno

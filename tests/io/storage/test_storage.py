@@ -1,4 +1,4 @@
-"""Where and how a member keeps its data: settings, directories, locks."""
+"""Tests of `Storage`: its settings, the data directory and locking."""
 
 import errno
 import os

@@ -1,4 +1,4 @@
-"""What every transport promises, asked of each of them alike."""
+"""Tests of the transport contract, run against every transport implementation."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable

@@ -1,4 +1,7 @@
-"""Senders that share a connection: in order each, by queue all, and whoever says little first."""
+"""Tests of fair queueing among senders that share a connection.
+
+Each sender's frames stay in order, senders take turns, and senders with little data go first.
+"""
 
 import asyncio
 from typing import Any

@@ -1,4 +1,7 @@
-"""The frame codec: however the stream is cut, the same frames; whatever the stream is, ProtocolError or frames."""
+"""Tests of the frame codec.
+
+The decoded frames do not depend on how the stream is chunked, and any input yields frames or `ProtocolError`.
+"""
 
 import contextlib
 import itertools

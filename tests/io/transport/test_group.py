@@ -1,4 +1,4 @@
-"""What the connections of one group have in common: they are written to together, and one harms none of the others."""
+"""Tests of `ConnectionGroup`: its connections are flushed together, and a failing connection does not affect others."""
 
 import asyncio
 import logging

@@ -1,4 +1,4 @@
-"""What a caller that is past its greeting can hold at a listener: partial frames, unread echoes, and descriptors."""
+"""Tests of limits on a client's resources after the handshake: partial frames, unread echoes and file descriptors."""
 
 import asyncio
 import resource

@@ -1,4 +1,4 @@
-"""LocalTransport between event loops in different threads."""
+"""Tests of `LocalTransport` between event loops in different threads."""
 
 import asyncio
 import threading

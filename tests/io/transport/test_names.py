@@ -1,4 +1,4 @@
-"""A name server that is slow costs its time once, and nothing that was found before is lost to it."""
+"""Tests of DNS caching: a slow lookup is shared between callers, and cached addresses are used in the meantime."""
 
 import asyncio
 import socket

@@ -1,4 +1,4 @@
-"""TcpTransport against strangers, silence, clumsy configuration, and over TLS."""
+"""Tests of `TcpTransport`: foreign protocols, silent peers, configuration errors and TLS."""
 
 import asyncio
 import errno

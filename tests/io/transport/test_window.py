@@ -1,4 +1,4 @@
-"""How much is sent ahead over links of any speed: they are busy, and what comes next does not wait long."""
+"""Tests that the send window keeps links of any speed busy while keeping queueing delay low."""
 
 import pytest
 
