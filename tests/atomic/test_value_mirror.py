@@ -1,4 +1,4 @@
-"""A mirror of a value shows what was written, never goes back, and is the value in the end."""
+"""Tests of value mirrors: they show only written values, never move backwards, and converge to the current value."""
 
 import asyncio
 import random

@@ -1,4 +1,4 @@
-"""Whatever is done to it, DistributedAtomicValue is the variable it seems to be; and listeners hear of every change."""
+"""Tests of DistributedAtomicValue and its change events against a reference model, with random operations."""
 
 import asyncio
 from typing import Any

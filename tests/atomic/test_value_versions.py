@@ -1,4 +1,4 @@
-"""Versions of a DistributedAtomicValue, and updates that rest on them."""
+"""Tests of DistributedAtomicValue versions, and of the `replace` and `update` calls that use them."""
 
 import asyncio
 from typing import Any

@@ -1,4 +1,4 @@
-"""A cache holds what it has room for, and drops what was used longest ago: the same on every member."""
+"""Tests of DistributedCache: its size limit, and least-recently-used eviction that is identical on every member."""
 
 import asyncio
 from collections import OrderedDict

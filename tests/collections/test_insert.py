@@ -1,4 +1,4 @@
-"""`insert` says the same of every resource that has it: True to the first caller, and to no other."""
+"""Tests of `insert`, which returns True only to the first caller on every resource that has it."""
 
 import asyncio
 from typing import Any

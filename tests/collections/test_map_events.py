@@ -1,4 +1,4 @@
-"""What listeners of a DistributedMap are told, of every way in which an entry comes, changes or goes."""
+"""Tests of the events that DistributedMap listeners receive when entries are added, updated or removed."""
 
 from dataclasses import dataclass
 from typing import Any

@@ -1,4 +1,7 @@
-"""Large values, many at a time: what fits no single answer comes in several, and a slow reader loses nothing."""
+"""Tests of concurrent calls that return large map values.
+
+Results that do not fit in one response are split across several, and a slow reader loses none of them.
+"""
 
 import asyncio
 from collections import Counter

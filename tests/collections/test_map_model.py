@@ -1,6 +1,6 @@
-"""Whatever is done to it, DistributedMap is the dict it seems to be, on every replica and in every replay.
+"""Tests of DistributedMap against a dict model, with random operations, on every replica and after log replay.
 
-And so is a dict that somebody keeps who only listens.
+A dict that is built only from listener events must match the model too.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Keys, values and items of a DistributedMap: in order, a page at a time, each once."""
+"""Tests of paged iteration over the keys, values and items of a DistributedMap, in order and without duplicates."""
 
 from enum import Enum
 from random import Random

@@ -1,4 +1,4 @@
-"""Entries of a DistributedMap, their versions, and updates that rest on them."""
+"""Tests of DistributedMap entry versions, and of the conditional writes and updates that use them."""
 
 import asyncio
 from typing import Any

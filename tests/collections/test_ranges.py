@@ -1,4 +1,4 @@
-"""Keys of a map and members of a set from here to there, in the order in which people sort, or backwards."""
+"""Tests of range queries over map keys and set members, in natural or reverse order."""
 
 from random import Random
 from typing import Any

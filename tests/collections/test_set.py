@@ -1,4 +1,4 @@
-"""DistributedSet does what its docstrings say, for one program and for several."""
+"""Tests of the documented behaviour of DistributedSet, with one client and with several."""
 
 import asyncio
 import enum

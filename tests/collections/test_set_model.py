@@ -1,4 +1,7 @@
-"""Whatever is done to it, DistributedSet is the set it seems to be; and so is a set of somebody who only listens."""
+"""Tests of DistributedSet against a set model, with random operations.
+
+A set that is built only from listener events must match the model too.
+"""
 
 import asyncio
 from dataclasses import dataclass, field

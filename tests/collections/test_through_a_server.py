@@ -1,4 +1,4 @@
-"""Maps, sets and values through a server, its clock and its connections, not through the replicated half alone."""
+"""Tests of maps, sets and values through a real server with its clock and connections, not only state machines."""
 
 import asyncio
 from typing import Any

@@ -1,4 +1,4 @@
-"""Who watches a map sees every change, once and in order, whatever happens meanwhile; or hears that some are gone."""
+"""Tests of map and set watches, which deliver every change once and in order, or else report a gap."""
 
 import asyncio
 from collections.abc import AsyncIterator

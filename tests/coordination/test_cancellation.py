@@ -1,10 +1,10 @@
-"""Whoever is cancelled leaves nothing behind: a walk through every await of every resource that could.
+"""Tests that cancelling a task at any await of a coordination resource leaks nothing.
 
-Each program runs in a task that is cancelled where it waits for the first time; then, begun anew, where it waits for
-the second time; and so on until it comes to its end unharmed. It may be cancelled while it waits; when what it waits
-for has come, and it has not gone on; while it waits, and once more while it cleans up; and just after its handle was
-closed, or its session has ended. After each, nobody holds, nobody waits, nobody listens, and the handles remember
-nothing.
+Each program runs in a task that is cancelled at its first await. The program is then restarted and cancelled at its
+second await, and so on, until it completes without being cancelled. The cancellation arrives in one of these ways:
+while the task waits; after the awaited result has arrived but before the task resumes; while the task waits and again
+during its cleanup; or just after its handle was closed or its session ended. After each run, there must be no holder,
+waiter or listener, and the handles must retain no state.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""However a program lets go, nobody else is let in before those who worked have left. In virtual time."""
+"""Tests, in virtual time, that no new holder is admitted until the tasks of a closing holder have exited."""
 
 import asyncio
 from collections.abc import Awaitable, Callable

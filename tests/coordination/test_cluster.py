@@ -1,4 +1,7 @@
-"""Locks and elections on real servers: who is cut off lets go before another is let in, and who returns gives back."""
+"""Tests of locks and elections on real servers.
+
+A partitioned holder stops before the next holder is admitted, and releases its lock if it reconnects.
+"""
 
 import asyncio
 from collections.abc import Callable

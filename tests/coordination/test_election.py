@@ -1,4 +1,4 @@
-"""DistributedLeaderElection by `run` and `lead`: resigning, and who leads when sessions come and go."""
+"""Tests of `run` and `lead` of DistributedLeaderElection, including resignation and session loss."""
 
 import asyncio
 from collections.abc import Awaitable, Callable

@@ -1,4 +1,7 @@
-"""DistributedLeaderElection by listeners: those of a handle are one candidate, told when it leads and when not."""
+"""Tests of DistributedLeaderElection listeners.
+
+The listeners of a handle form one candidate, and are notified when it gains or loses leadership.
+"""
 
 import asyncio
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""An administrator ends the session of whoever holds a lock, while leaders change: there are never two holders."""
+"""Tests that a lock never has two holders when an administrator ends the holder's session during leader changes."""
 
 import asyncio
 from itertools import pairwise

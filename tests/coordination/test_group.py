@@ -1,4 +1,7 @@
-"""Who joins is seen by all, wherever sessions end; one process at a time has a name; things fall to one member each."""
+"""Tests of DistributedGroup.
+
+Members see each other despite session loss, each name belongs to one process at a time, and each key has one owner.
+"""
 
 import asyncio
 from contextlib import suppress

@@ -1,4 +1,4 @@
-"""Writes that rest on a lock or a leadership: none is applied once that is another's.
+"""Tests of guarded writes, which are refused once their lock or leadership has passed to another holder.
 
 Source: protocol §5.11.
 """

@@ -1,4 +1,4 @@
-"""DistributedLock when its session, its handle or its path is gone."""
+"""Tests of DistributedLock when its session is lost, its handle is closed, or the lock is deleted."""
 
 import asyncio
 import logging

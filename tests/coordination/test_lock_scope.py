@@ -1,4 +1,4 @@
-"""`async with lock.hold()`: the body is cancelled when the lock is lost, and nobody else's cancelling is swallowed."""
+"""Tests of `async with lock.hold()`: losing the lock cancels the body, and external cancellation propagates."""
 
 import asyncio
 from collections.abc import Awaitable, Callable

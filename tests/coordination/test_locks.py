@@ -1,4 +1,4 @@
-"""Locks for very many things, several held by one body, leases, and bodies that would wait for themselves."""
+"""Tests of per-key locks, `hold_all`, leases, self-deadlock detection and `take_many`."""
 
 import asyncio
 from itertools import product

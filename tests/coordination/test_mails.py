@@ -1,4 +1,4 @@
-"""The worker of docs/resources/queue.md, on a bad day."""
+"""Tests of the mail worker in docs/resources/queue.md during an outage and a deployment."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""A program can tell "another has it" from "the cluster does not answer", whatever it waits for, and however long."""
+"""Tests that every wait, with any timeout, distinguishes contention from an unresponsive cluster."""
 
 import asyncio
 from collections.abc import Awaitable, Callable

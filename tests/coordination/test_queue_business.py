@@ -1,4 +1,4 @@
-"""What those who run a business on a queue need: a view of its items, news of those that fail, and several at once."""
+"""Tests of queue features for production use: item listings, dead-letter listeners and multi-item transactions."""
 
 import asyncio
 from collections.abc import Awaitable, Callable

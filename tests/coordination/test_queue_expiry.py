@@ -1,4 +1,4 @@
-"""Claims find the same item on every member while expired items are still being removed from a queue."""
+"""Tests that every member delivers the same queue item while expired items are still being removed."""
 
 from random import Random
 from typing import Any

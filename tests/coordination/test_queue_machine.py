@@ -1,4 +1,4 @@
-"""The queue on the servers is what its docstring says: for every history, and in every replay."""
+"""Tests of the queue state machine against its documented behaviour, for any history and after log replay."""
 
 from typing import Any
 

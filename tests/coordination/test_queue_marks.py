@@ -1,4 +1,4 @@
-"""Items that have an id or a time to live, several at once, and workers with several queues."""
+"""Tests of queue items with an id or a time to live, of `put_all`, and of workers that serve several queues."""
 
 import asyncio
 from contextlib import suppress

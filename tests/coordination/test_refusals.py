@@ -1,4 +1,4 @@
-"""Who is to go on for ever does so when the cluster is short of memory for a while, and refuses what it asks for."""
+"""Tests that long-running operations retry while a cluster that is short of memory refuses their commands."""
 
 import asyncio
 from collections.abc import Callable, Coroutine

@@ -1,4 +1,4 @@
-"""Scopes, and what they hold, show a program what is for it: the rest is out of sight, and a wrong try is explained."""
+"""Tests that scopes and held objects expose only their public API, and explain misuse in their errors."""
 
 import asyncio
 from collections.abc import Callable, Iterator

@@ -1,4 +1,4 @@
-"""Permits, and the lock for many who read or one who writes, as programs hold them."""
+"""Tests of DistributedSemaphore and DistributedReadWriteLock through their client API."""
 
 import asyncio
 from typing import Any

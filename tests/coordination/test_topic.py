@@ -1,4 +1,4 @@
-"""DistributedTopic: messages reach every listener, once, in one order; and what ends a listener."""
+"""Tests of DistributedTopic: ordered, once-only delivery to every listener, and the closing of listeners."""
 
 import asyncio
 from dataclasses import dataclass

@@ -1,4 +1,4 @@
-"""Which state machines hear of a session: whoever wants to, in the order of their ids, and no one for nothing."""
+"""Tests of session hooks, which run only on interested state machines, in the order of their resource ids."""
 
 from typing import Any, ClassVar
 

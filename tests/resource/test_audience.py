@@ -1,4 +1,4 @@
-"""Audience: who listens, for state machines of everybody."""
+"""Tests of Audience, the registry of listeners that any state machine can use."""
 
 from collections.abc import Iterable, Iterator
 from typing import Any

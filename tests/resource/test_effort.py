@@ -1,6 +1,6 @@
-"""What is done to one resource, or by one session, costs the same however many others there are.
+"""Tests that the cost of an operation on one resource or session does not depend on how many others exist.
 
-Effort is counted in lines of Python that are run: no clock decides.
+Cost is measured in executed lines of Python, not in time.
 """
 
 import gc

@@ -1,4 +1,4 @@
-"""Enums that nobody registers: annotations name them, in methods, in the state and in type arguments."""
+"""Tests of unregistered enums that are named in method annotations, state annotations or type arguments."""
 
 from dataclasses import dataclass
 from enum import Enum, Flag, IntEnum

@@ -1,4 +1,4 @@
-"""A handle that is not closed is forgotten with its last reference, unless somebody is still to hear from it."""
+"""Tests that an unclosed handle is freed with its last reference, unless it still has events to deliver."""
 
 import gc
 from collections.abc import Callable, Iterator

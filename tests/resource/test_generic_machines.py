@@ -1,4 +1,4 @@
-"""Generic state machines: a class that fills in the type variables gets objects of what it says."""
+"""Tests of generic state machines, which decode values as the type arguments of their subclass."""
 
 from dataclasses import dataclass
 from typing import Generic, TypeVar

@@ -1,4 +1,4 @@
-"""A small request that asks for a huge result takes little memory, and its command still takes effect."""
+"""Tests that a small request for a huge result uses little memory, and that its command still takes effect."""
 
 import tracemalloc
 from collections.abc import Callable, Iterator

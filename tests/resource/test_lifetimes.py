@@ -1,4 +1,4 @@
-"""Lifetimes: what goes by itself, for state machines of everybody."""
+"""Tests of Lifetimes, which any state machine can use to remove keys on expiry or at the end of a session."""
 
 from collections.abc import Iterable, Iterator
 from itertools import chain

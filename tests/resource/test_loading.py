@@ -1,4 +1,4 @@
-"""What servers are started with becomes the state machines they run, or an error that says what to write instead."""
+"""Tests of loading a server's state machines from its configured resources, and of the errors for invalid ones."""
 
 import sys
 from types import ModuleType

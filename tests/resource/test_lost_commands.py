@@ -1,4 +1,7 @@
-"""A later release of a class that lacks a command: no member passes over what it did, and no client stops a start."""
+"""Tests of a newer release of a class that lacks a command.
+
+No member skips a command that was applied, and no client can prevent a member from starting.
+"""
 
 import asyncio
 from pathlib import Path

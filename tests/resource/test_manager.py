@@ -1,4 +1,4 @@
-"""The manager: paths lead to state machines, operations to the right one, and nothing a client sends stops a member."""
+"""Tests of ResourceManager: path lookup, routing of operations, and that no client input halts a member."""
 
 from functools import partial
 from typing import Any

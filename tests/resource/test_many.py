@@ -1,4 +1,4 @@
-"""Operations of one kind that came together may be done in one go: `many=` of what a machine registers."""
+"""Tests of bulk handlers (`many=`), which apply a batch of operations of one type in a single call."""
 
 from typing import Any
 

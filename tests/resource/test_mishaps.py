@@ -1,4 +1,4 @@
-"""What a state machine raises where nobody waits for an answer: the log says what and where, and says it seldom."""
+"""Tests that exceptions in timers and session hooks, which have no caller, are logged with context and rate-limited."""
 
 import logging
 from typing import Any

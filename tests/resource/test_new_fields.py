@@ -1,4 +1,4 @@
-"""A stored class with one field more: members with either release hold what the others take for the same."""
+"""Tests that members agree on their state when a newer release adds a field to a stored class."""
 
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,4 +1,4 @@
-"""A later release of a class with more commands, or commands that take more: while members differ, none does them."""
+"""Tests that new commands and new parameters of a class are refused until every member supports them."""
 
 from typing import Any
 

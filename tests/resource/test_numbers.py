@@ -1,4 +1,4 @@
-"""Numbers that state machines add to: the same result on every member, whichever msgspec it has."""
+"""Tests that integer addition in state machines has the same result on every member, with any msgspec version."""
 
 import msgspec
 import pytest

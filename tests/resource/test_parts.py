@@ -1,4 +1,4 @@
-"""The entries of a state in the parts of a snapshot: flat, some at a time, and back."""
+"""Tests of splitting state entries into flat snapshot parts, and of reading them back."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Calls with plain arguments take a quicker way through encoding and decoding, and come out as on the longer one."""
+"""Tests that the fast path for encoding and decoding plain arguments matches the general path."""
 
 from itertools import product
 from typing import Any

@@ -1,4 +1,4 @@
-"""What an author's code raises: a result for the caller, with a traceback for the author."""
+"""Tests of exceptions in user state machines: the caller gets an error, and the author gets a traceback."""
 
 import logging
 import traceback

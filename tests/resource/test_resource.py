@@ -1,4 +1,4 @@
-"""Resource, for the authors of resources: the quick way, the class way, and what is told to whoever errs."""
+"""Tests of the Resource base class: direct calls, operation classes, and the errors for misuse."""
 
 from asyncio import Future
 from typing import Any, Generic, TypeVar

@@ -1,4 +1,4 @@
-"""What a process wrote as its own is there while it lives, also after its session was lost."""
+"""Tests that the ephemeral entries of a running process are restored after its session is lost."""
 
 from collections.abc import Callable
 from typing import Any

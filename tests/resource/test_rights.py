@@ -1,4 +1,4 @@
-"""What users may do: decided where an operation is applied, alike on every member.
+"""Tests of user permissions, which every member checks identically when it applies an operation.
 
 Source: protocol §5.10.
 """

@@ -1,4 +1,4 @@
-"""Who was once asked for a right at the keys of etcd's clients is asked forever, however the last right there goes."""
+"""Tests that etcd keys keep requiring permissions once they have done so, however the last permission is removed."""
 
 from types import SimpleNamespace
 from typing import Any

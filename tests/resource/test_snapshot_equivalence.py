@@ -1,4 +1,7 @@
-"""A snapshot changes nothing: see `equivalence` for the property, and for how to run a larger campaign."""
+"""Tests that restoring a snapshot does not change a replica's behaviour.
+
+See `equivalence` for the property, and for how to run a larger campaign.
+"""
 
 import logging
 import re

@@ -1,6 +1,6 @@
-"""Whatever has happened to it, a replica that begins with a snapshot goes on as one that has applied everything.
+"""Tests that a replica restored from any snapshot behaves like a replica that applied the whole log.
 
-For every shipped resource, and mixtures.
+They cover every built-in resource, alone and in combination.
 """
 
 from itertools import islice

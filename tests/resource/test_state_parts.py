@@ -1,4 +1,4 @@
-"""State that is no plain data: what an annotated attribute hands over itself, and what a machine does."""
+"""Tests of state that is not plain data, for which an annotated attribute or the machine provides the snapshot."""
 
 import sqlite3
 import weakref

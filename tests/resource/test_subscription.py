@@ -1,4 +1,4 @@
-"""Subscriptions: one registration behind many listeners, kept up from session to session."""
+"""Tests of subscriptions, which share one registration among many listeners and renew it in each new session."""
 
 import asyncio
 from typing import Any

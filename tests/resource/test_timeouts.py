@@ -1,4 +1,4 @@
-"""How long calls of the whole family go on: for the time that they name, else as their handle says."""
+"""Tests of timeouts across all resources: a call uses its own timeout if it has one, and otherwise the handle's."""
 
 import asyncio
 from collections.abc import Awaitable, Callable

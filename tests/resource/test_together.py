@@ -1,4 +1,4 @@
-"""Operations of several resources at one index: all of them, or none.
+"""Tests of atomic batches, which apply operations on several resources at one log index, all or none.
 
 Source: protocol §5.11.
 """

@@ -1,6 +1,6 @@
-"""No block keeps a member busy for longer where there is more of everything: what is much is done in parts.
+"""Tests that the work for each block stays bounded as the state grows, because large tasks are done incrementally.
 
-Nor do users see that only a part is done. Effort is counted in lines of Python that are run: no clock decides.
+Clients must not observe partial progress. Work is measured in executed lines of Python, not in time.
 """
 
 import asyncio

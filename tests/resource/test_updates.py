@@ -1,4 +1,4 @@
-"""Updates of one entry at the same time: each is made, and few functions are called in vain."""
+"""Tests of concurrent `update` calls on one entry: every update is applied, with few retries."""
 
 import asyncio
 from typing import Any

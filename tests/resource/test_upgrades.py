@@ -1,4 +1,4 @@
-"""Resources that become another version: those that are there, those made later, and those that cannot."""
+"""Tests of resource version upgrades: existing resources, resources created later, and failed upgrades."""
 
 import logging
 from typing import Any

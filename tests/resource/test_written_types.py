@@ -1,4 +1,4 @@
-"""Whatever a handle would refuse to read, it refuses to write: at the call, so that no other program meets it."""
+"""Tests that a typed handle refuses to write a value that it could not read, before any other client can see it."""
 
 from collections.abc import Callable
 from typing import Any
