@@ -1,4 +1,4 @@
-"""ARCHITECTURE.md names every package, and the files through which the code really goes."""
+"""Tests that ARCHITECTURE.md lists every package, and the files that the code really executes."""
 
 import re
 import sys

@@ -1,4 +1,4 @@
-"""Members tell when a backup is missing that is wanted."""
+"""Tests that members report an overdue or failed scheduled backup."""
 
 from datetime import UTC, datetime
 

@@ -1,7 +1,6 @@
-"""Handles, guards and jobs are used where they belong: what comes from elsewhere is refused before anything is sent.
+"""Tests that handles, guards and queue items are rejected, before sending, outside the context that created them.
 
-In another cluster the same numbers stand for other resources, so a command that went there would change one that nobody
-named.
+In another cluster the same IDs refer to different resources, so a command sent there would change the wrong resource.
 """
 
 from collections.abc import Awaitable, Callable

@@ -1,4 +1,4 @@
-"""Writes that a program has started arrive, however it closes its Copycat or ends."""
+"""Tests that started writes are applied however a program closes its Copycat or exits."""
 
 import sys
 from contextlib import ExitStack

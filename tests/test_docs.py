@@ -1,4 +1,4 @@
-"""Pages and examples do what they say: every program in them runs, and every prompt shows what is printed."""
+"""Tests that the programs in the manual and the examples run, and that REPL transcripts show the real output."""
 
 import ast
 import asyncio

@@ -1,4 +1,4 @@
-"""Errors can be sent to another process, as a pool of workers does with those of its jobs."""
+"""Tests that errors can be pickled and sent to another process, as worker pools do."""
 
 import asyncio
 from multiprocessing.reduction import ForkingPickler

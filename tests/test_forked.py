@@ -1,4 +1,4 @@
-"""A fork of the template is a process like any other."""
+"""Tests that a process forked from the test suite's template process behaves like an ordinary subprocess."""
 
 import os
 import signal

@@ -1,4 +1,4 @@
-"""Fragments of programs on pages run too, with the names that a reader has by then, or a table says why not."""
+"""Tests that code fragments in the manual run with the names defined so far, unless a table lists a reason to skip."""
 
 import asyncio
 import runpy

@@ -1,4 +1,4 @@
-"""`cc.health()`: the same question for a replica, a client and a shared directory, and an answer whatever is wrong."""
+"""Tests of `cc.health()`, which always returns a result, for a replica, a client or a shared directory."""
 
 import asyncio
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""What `help` and `--help` show, and the pages that are made from it."""
+"""Tests of the text that `help` and `--help` show, and of the reference pages generated from it."""
 
 import inspect
 import re

@@ -1,4 +1,4 @@
-"""What is published: a description that makes sense on a package index, and a source that `make` works with."""
+"""Tests of the published package: its description suits a package index, and `make` works in the sdist."""
 
 import re
 from pathlib import Path

@@ -1,7 +1,7 @@
-"""The tree stays tidy: rules of STYLE.md that no linter knows, and pages that say what the code does.
+"""Tests of the STYLE.md rules that no linter checks, and of the consistency of the docs with the code.
 
-Every source file keeps the rules. What it cites exists; so does what a page links to, and the tests a page names; and
-the layouts in the reference are the code's.
+Every source file follows the rules. Citations in the source, link targets in the docs, and tests named in the docs all
+exist. The binary layouts in the reference match the code.
 """
 
 import ast

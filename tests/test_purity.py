@@ -1,7 +1,8 @@
-"""The heart is pure: nothing that `raft.core` or `raft.machine` can reach knows a clock, a socket, a file or chance.
+"""Tests that `raft.core` and `raft.machine` import nothing that uses clocks, sockets, files or randomness.
 
-Import contracts see which package imports which; this test sees the standard library too, through every module on the
-way. It reads source, never runs it: an import inside a function or under TYPE_CHECKING counts like any other.
+Import contracts check only which package imports which. This test also checks the standard library, through all
+transitive imports. It parses the source without running it, so an import inside a function or under TYPE_CHECKING
+counts like any other.
 """
 
 import ast

@@ -1,5 +1,9 @@
-"""What a callback or a job raises ends only that one, and what a body raises reaches its caller: each place where
-Copycat calls a program, with each error that Python takes for more than a failure of one function."""
+"""Tests of exceptions that user code raises under the async API.
+
+An exception in a callback or job ends only that callback or job. An exception in a `with` body propagates to the
+caller. The tests cover each place where Copycat calls user code, with each exception that Python treats as more than
+the failure of one function.
+"""
 
 import asyncio
 import logging

@@ -1,4 +1,4 @@
-"""CopycatReplica and CopycatClient: a server and a session with one life, and the mistakes made with handles."""
+"""Tests of the lifecycle of `CopycatReplica` and `CopycatClient`, and of errors for misused handles."""
 
 import asyncio
 import os

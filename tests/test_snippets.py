@@ -1,4 +1,4 @@
-"""What the pages of resources show beside their first program runs, too, with what the text around it speaks of."""
+"""Tests that the snippets after the first program on each resource page run, with the names that they assume."""
 
 import ast
 import asyncio

@@ -1,4 +1,4 @@
-"""Transactions: what a function reads and writes is of one moment, or nothing is written.
+"""Tests that a transaction's reads and writes take effect atomically, or that nothing is written.
 
 Source: protocol §5.12.
 """

@@ -1,4 +1,4 @@
-"""Two releases of a program work on one value: the older one keeps the fields that only the newer one knows."""
+"""Tests that an older release of a program preserves the fields of a value that only a newer release knows."""
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace

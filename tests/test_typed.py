@@ -1,6 +1,7 @@
-"""What pages tell their readers to type at a shell: it runs, page after page on one cluster, or a table says why not.
+"""Tests that the manual's shell commands run, page by page on one cluster, unless a table lists a reason to skip.
 
-A block without a language is typed. If some of its lines begin with `$`, the others are what is printed.
+A code block without a language contains shell commands. If some of its lines begin with `$`, the other lines are the
+expected output.
 """
 
 import asyncio

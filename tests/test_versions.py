@@ -1,4 +1,4 @@
-"""What `make versions` tries, and which warnings fail a test."""
+"""Tests of the version matrix of `make versions`, and of which warnings fail a test."""
 
 import warnings
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Calls that wait bring what awaited ones bring, on any thread."""
+"""Tests that blocking calls return the same results as async calls, on any thread."""
 
 import asyncio
 import inspect

@@ -1,4 +1,4 @@
-"""However a program lets go, no other process is let in before the threads that worked have left."""
+"""Tests that closing releases locks and leadership only after the threads that hold them have left their scopes."""
 
 import time
 from collections.abc import Callable

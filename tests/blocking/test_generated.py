@@ -1,4 +1,4 @@
-"""The classes of copycat.blocking are those of copycat, method for method, and say so."""
+"""Tests that the generated classes of `copycat.blocking` match the async classes in methods and docstrings."""
 
 import inspect
 import re

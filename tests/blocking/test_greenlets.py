@@ -1,4 +1,4 @@
-"""Under gevent, calls let other greenlets run: in a program, in gunicorn's workers, and in Celery's pool."""
+"""Tests that blocking calls yield to other greenlets under gevent: in a program, in gunicorn and in Celery."""
 
 import socket
 import subprocess

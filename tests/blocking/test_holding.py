@@ -1,4 +1,7 @@
-"""What a scope holds is held while its body runs, which is told of a loss, for no thread can be cancelled."""
+"""Tests of blocking `with` scopes that hold locks, permits, queue items and leadership.
+
+A scope holds its resource while its body runs. A thread cannot be cancelled, so the body is notified of a loss instead.
+"""
 
 import asyncio
 import sys

@@ -1,4 +1,4 @@
-"""Listeners are called on one thread of their own, in order, and may call back."""
+"""Tests that blocking listeners run in order on a dedicated thread, and can make further calls."""
 
 import threading
 from typing import Any

@@ -1,4 +1,4 @@
-"""State machines whose operations are methods are called with them."""
+"""Tests of blocking handles for state machines whose operations are methods."""
 
 from collections.abc import Iterator
 

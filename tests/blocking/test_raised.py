@@ -1,5 +1,8 @@
-"""What a callback or a job raises ends only that one, and what a body raises reaches its caller: as with await, and
-whatever thread that is."""
+"""Tests of exceptions that user code raises under the blocking API.
+
+An exception in a callback or job ends only that callback or job. An exception in a `with` body propagates to the
+caller. This matches the async API, and holds on every thread.
+"""
 
 import threading
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""Where a call could only hang, or speak for another, it is refused, and says what to do instead."""
+"""Tests that blocking calls fail with advice where they would hang or use another process's session."""
 
 import asyncio
 import os

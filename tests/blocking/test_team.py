@@ -1,4 +1,4 @@
-"""Threads are members of groups as tasks are."""
+"""Tests of group membership through the blocking API."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Whatever a thread waits for, Ctrl-C ends the wait, and nothing is held for a thread that has gone."""
+"""Tests that Ctrl-C interrupts every blocking wait, and leaves nothing held for the interrupted thread."""
 
 import asyncio
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""Maps are watched and copied from threads as from tasks."""
+"""Tests of watches and mirrors through the blocking API."""
 
 import os
 import threading

@@ -1,4 +1,4 @@
-"""A user is refused the same, and hears the same reason, by every door of every member."""
+"""Tests that every endpoint of every member denies a user the same operations, with the same reason."""
 
 from pathlib import Path
 

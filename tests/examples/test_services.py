@@ -1,4 +1,4 @@
-"""The three services of examples/services go from their first release to the second, member by member, under load."""
+"""Tests of a rolling upgrade, under load, of the three services in examples/services."""
 
 import asyncio
 import sys

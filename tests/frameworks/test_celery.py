@@ -1,4 +1,4 @@
-"""Celery with Copycat as its broker, its results and its schedule: a worker in this process does real tasks."""
+"""Tests of Copycat as Celery's broker, result backend and beat schedule, with a real in-process worker."""
 
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta

@@ -1,4 +1,4 @@
-"""Celery's result backend during outages, with concurrent writers, and with the data of the previous release."""
+"""Tests of Celery's result backend during outages, with concurrent writers, and with the previous release's data."""
 
 import pickle
 import signal

@@ -1,4 +1,4 @@
-"""Several beats, applications and releases that share the stored schedule."""
+"""Tests of a stored Celery beat schedule that several beats, applications and releases share."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""The URLs of Celery's broker and results: each spelling is shown as the program wrote it, and may be in a list."""
+"""Tests of Celery broker and result URLs: they are displayed as written, and can be part of a failover list."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""Real workers of Celery: one is killed, and all tasks are done; one uses several servers."""
+"""Tests with real Celery worker processes, which are killed or connect to several servers."""
 
 import os
 import re

@@ -1,4 +1,4 @@
-"""A layer of Django Channels: sockets of all processes hear their groups, and nothing stays of those that closed."""
+"""Tests of the Django Channels layer: group delivery across processes, and cleanup after closed sockets."""
 
 import asyncio
 import shutil

@@ -1,7 +1,7 @@
-"""The channel layer and channels_redis get the same calls, and must return or raise the same.
+"""Tests that the channel layer and channels_redis return or raise the same for the same calls.
 
-Each deployment has two layers, which stand for two workers. `CHANNELS_SEEDS=200` runs a longer campaign, and `-s` shows
-how many operations were compared.
+Each deployment has two layers, which represent two workers. `CHANNELS_SEEDS=200` runs more seeds, and `-s` shows how
+many operations were compared.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Channel layers in real processes: a worker of the last release, and a worker that loses its session."""
+"""Tests of channel layers in real processes: a worker of the previous release, and a worker that loses its session."""
 
 import asyncio
 import json

@@ -1,4 +1,7 @@
-"""Django's cache, sessions, commands and checks on Copycat. Its own tests judge the rest: `make judges`."""
+"""Tests of the Django cache backend, session engine, management commands and system checks.
+
+`make judges` runs Django's own tests, which cover the remaining behaviour.
+"""
 
 import asyncio
 import io

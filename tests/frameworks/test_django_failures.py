@@ -1,4 +1,7 @@
-"""Django's cache and its lock when calls fail or are interrupted. test_django_against_redis.py has a real restart."""
+"""Tests of the Django cache and its lock when calls fail or are interrupted.
+
+test_django_against_redis.py covers a real server restart.
+"""
 
 import asyncio
 import gc

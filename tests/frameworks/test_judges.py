@@ -1,8 +1,8 @@
-"""The frameworks' own tests, on Copycat: they know nothing of it, and are their own judges.
+"""Runs the frameworks' own test suites against Copycat, as an independent check.
 
-`make judges` installs what they need, and runs this. The tests come from the source archives of the installed
-releases on PyPI. Only the name of the backend is changed. Tests that do not apply are named below, with their reasons.
-Those of Celery and kombu also run on three servers, whose leader is killed every ten seconds.
+`make judges` installs their dependencies and runs this file. The tests come from the PyPI source archives of the
+installed releases. Only the name of the backend is changed. Tests that do not apply are listed below, with the reasons.
+The Celery and kombu suites also run against three servers, whose leader is killed every ten seconds.
 """
 
 import asyncio

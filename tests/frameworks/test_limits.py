@@ -1,4 +1,4 @@
-"""Rate limits on Copycat: each strategy of `limits` counts what all processes do."""
+"""Tests of the storage for `limits`: each rate-limiting strategy counts the hits of all processes."""
 
 import runpy
 import shutil

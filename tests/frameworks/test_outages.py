@@ -1,6 +1,6 @@
-"""A Location with a patience fails fast in an outage only, and one without waits through it.
+"""Tests that a `Location` fails fast in an outage only if it has `patience`, and otherwise waits.
 
-tests/raft/client/test_outage.py checks the times of this rule, in virtual time.
+tests/raft/client/test_outage.py checks the timing of this rule in virtual time.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""What settings name: opened once in each process, and refused in a sentence that names the setting."""
+"""Tests of the plug-in helpers: a location is opened once per process, and errors name the responsible setting."""
 
 import ast
 import asyncio

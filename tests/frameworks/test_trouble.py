@@ -1,6 +1,6 @@
-"""Each call that a web request makes, while the cluster is away or full: it ends soon, as its framework says.
+"""Tests that calls in a web request fail fast, as their framework specifies, while the cluster is down or full.
 
-All go through one mechanism, `Location(patience=…)`.
+All of these calls use the same mechanism, `Location(patience=…)`.
 """
 
 import asyncio

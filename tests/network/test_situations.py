@@ -1,4 +1,7 @@
-"""On narrow and long links, with slow names, behind a balancer that restarts: a client is served and keeps its lock."""
+"""Tests that a client is served and keeps its lock under poor network conditions.
+
+The conditions are low bandwidth, high latency, slow name resolution, and a load balancer that restarts.
+"""
 
 import asyncio
 from collections.abc import Iterator

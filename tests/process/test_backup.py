@@ -1,4 +1,4 @@
-"""Backups of real servers under load: what was acknowledged before is there after a restore elsewhere, and once."""
+"""Tests of backups of real servers under load: a restore elsewhere has each acknowledged write exactly once."""
 
 import asyncio
 from pathlib import Path

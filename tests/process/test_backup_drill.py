@@ -1,4 +1,4 @@
-"""The whole way that a backup is for: taken by itself under load, all members lost, checked, and restored."""
+"""End-to-end recovery test: take a scheduled backup under load, lose all members, verify the backup and restore it."""
 
 import asyncio
 import shutil

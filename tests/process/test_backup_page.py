@@ -1,4 +1,4 @@
-"""The commands of the page on backups, as they stand there, one after the other."""
+"""Tests that the commands on the manual's backup page work as written, in order."""
 
 import asyncio
 import re

@@ -1,5 +1,8 @@
-"""A program of threads ends at once, by itself or by Ctrl-C, and nothing stays held that it held. Programs that
-count under kills and signals have each increment counted once."""
+"""Tests of real processes that use the blocking API.
+
+A program exits promptly, normally or on Ctrl-C, and releases everything that it held. Each increment of a counter is
+applied once, despite kills and signals.
+"""
 
 import os
 import re

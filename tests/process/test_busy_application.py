@@ -1,4 +1,4 @@
-"""A program that blocks its event loop has its replica go on beside it: it leads on, and its session lives."""
+"""Tests that a replica keeps its leadership and session while the application blocks its own event loop."""
 
 import asyncio
 import time

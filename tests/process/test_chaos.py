@@ -1,4 +1,4 @@
-"""`copycat chaos` from its arguments to its verdict, and that it says so when promises are broken."""
+"""End-to-end tests of `copycat chaos`, from its arguments to its verdict on Copycat's guarantees."""
 
 import json
 import re

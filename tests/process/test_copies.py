@@ -1,4 +1,4 @@
-"""A server whose directory was put back from a copy, or wiped: what it says, and that it gives nobody its vote."""
+"""Tests that a server with a rolled-back or wiped data directory reports the problem and does not vote."""
 
 import asyncio
 import shutil

@@ -1,7 +1,7 @@
-"""A server that is killed at, or fails in, any system call on its way to the disk keeps what it has acknowledged.
+"""Tests that acknowledged writes survive a kill or an error at any disk-related system call of a server.
 
-strace stops it at the n-th call, of a server that concerns its data. A few are tried each time, and all, one after
-another, with `make calls`, which takes some minutes.
+strace injects the fault at the n-th system call that concerns the server's data. A normal run tries a few calls. `make
+calls` tries all of them in turn, which takes some minutes.
 """
 
 import asyncio

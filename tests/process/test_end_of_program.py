@@ -1,7 +1,7 @@
-"""Whatever threads are in calls when a program ends, none is under way any more when the interpreter goes.
+"""Tests that no thread is still inside a call when the interpreter shuts down.
 
-Otherwise one that comes back just then finds its memory gone: now and then the program dies by a signal, instead of
-ending with its own status.
+A thread that returned from a call at that moment would use freed memory, and the program would occasionally die from a
+signal instead of exiting with its own status.
 """
 
 import subprocess

@@ -1,4 +1,7 @@
-"""Events through fail-over and from server to server: each once, in order, and before the answers that follow them."""
+"""Tests of event delivery across failovers and server switches.
+
+Each event arrives once, in order, and before the responses that follow it.
+"""
 
 import asyncio
 from collections.abc import Callable

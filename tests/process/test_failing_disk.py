@@ -1,4 +1,4 @@
-"""A disk that fails to sync ends the process, before anything is said that the disk does not hold."""
+"""Tests that a failed fsync ends the server process before it acknowledges data that is not durable."""
 
 import subprocess
 import sys

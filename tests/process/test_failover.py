@@ -1,4 +1,4 @@
-"""A thousand puts in flight while their leader dies, or stands still: none is lost, none happens twice."""
+"""Tests that none of 1,000 in-flight puts is lost or duplicated when the leader is killed or paused."""
 
 import asyncio
 from pathlib import Path

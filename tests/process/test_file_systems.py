@@ -1,4 +1,4 @@
-"""Data directories on file systems and hosts that lack something. Each lack is imitated by replacing system calls."""
+"""Tests of data directories on file systems and hosts that lack a feature, simulated by patching system calls."""
 
 import errno
 import fcntl

@@ -1,5 +1,8 @@
-"""Ten thousand flags in a live copy, read as fast as one core can: right at the version that the copy names, whatever
-becomes of the leader and of the session. `pytest --log-cli-level=info` shows how many were read in a second."""
+"""Stress test of a map mirror with 10,000 feature flags, read as fast as one core allows.
+
+The flags must be correct for the version that the mirror reports, whatever happens to the leader and the session.
+`pytest --log-cli-level=info` shows the number of reads per second.
+"""
 
 import asyncio
 import logging

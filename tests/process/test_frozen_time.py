@@ -1,4 +1,4 @@
-"""Copycat keeps the real time while a test freezes it. Each case runs in a process of its own."""
+"""Tests that Copycat uses real time while a user's test freezes the clock. Each case runs in its own process."""
 
 from pathlib import Path
 from textwrap import dedent

@@ -1,4 +1,7 @@
-"""A real keeper: a process that holds a shared directory for others. Sessions last an hour, so time frees nothing."""
+"""Tests of a real keeper process, which serves a shared directory for other processes.
+
+Sessions last an hour, so no test can pass because a session timed out.
+"""
 
 import asyncio
 import os

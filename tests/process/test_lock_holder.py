@@ -1,4 +1,4 @@
-"""A process that holds a lock dies: the next one in line gets it when the session of the dead has timed out."""
+"""Tests that the next waiter gets the lock of a killed process after that process's session times out."""
 
 import asyncio
 import sys

@@ -1,4 +1,4 @@
-"""What a cluster does while a majority lives, and what it does not do without one."""
+"""Tests of a cluster's availability with and without a quorum."""
 
 from pathlib import Path
 

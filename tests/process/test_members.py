@@ -1,4 +1,4 @@
-"""Servers that are replaced while clients write, by the commands an operator types."""
+"""Tests of replacing servers with the operator's commands while clients write."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""A real server with little memory: filled until it refuses, started again, and filled again after removals."""
+"""Tests of a real server with a low memory limit, which is filled, restarted, and filled again after removals."""
 
 import asyncio
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""The programs of "Run something on one worker only", with real workers: one works, and another when that is killed."""
+"""Tests of the programs in "Run something on one worker only": the job fails over when its worker is killed."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""Servers under `python -O`, which drops every assert: what keeps a cluster safe is still there."""
+"""Tests that safety checks remain active under `python -O`, which removes `assert` statements."""
 
 import asyncio
 import subprocess

@@ -1,4 +1,4 @@
-"""A leader that stood still, and does not know that another leads, answers no read with what was true before."""
+"""Tests that a leader that was deposed during a process pause serves no stale reads."""
 
 import random
 from contextlib import AsyncExitStack

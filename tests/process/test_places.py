@@ -1,4 +1,4 @@
-"""A server that starts again at another address, while the others and clients know of the old one only."""
+"""Tests of a server that restarts at a new address while its peers and clients know only the old address."""
 
 from pathlib import Path
 from typing import Any

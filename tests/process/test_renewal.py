@@ -1,4 +1,4 @@
-"""A member whose disk was lost comes back at its address under the next id, once a person has removed it."""
+"""Tests that a member with a lost disk rejoins at its address under the next ID, after an operator removes it."""
 
 import asyncio
 import shutil

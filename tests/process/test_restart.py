@@ -1,4 +1,4 @@
-"""Servers that are killed, stopped and started again while clients write: every acknowledged write stays, once."""
+"""Tests that each acknowledged write survives exactly once when servers are killed or restarted under load."""
 
 import asyncio
 from collections.abc import AsyncIterator

@@ -1,4 +1,4 @@
-"""The page on TLS, with its own command, and who can use the cluster afterwards."""
+"""Tests of the commands on the manual's TLS page, and of access to the resulting cluster."""
 
 import asyncio
 import re

@@ -1,4 +1,4 @@
-"""The classic: a state machine that iterates a set of strings, in servers whose hashes are seeded differently."""
+"""Tests of divergence caused by a state machine that iterates a set of strings under different hash seeds."""
 
 import asyncio
 from pathlib import Path

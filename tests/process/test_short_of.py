@@ -1,10 +1,10 @@
-"""Whichever system call fails in a process that shares a directory, with whichever error it can have:
+"""Tests that inject each possible error into each system call of a process that shares a directory.
 
-- every call ends, in that process and in the others, and the others are served while it lives;
-- no number is counted twice or lost, and no lock is granted twice;
-- if the process notices anything, it names the reason.
+Every Copycat call must end, in that process and in the others, and the others must be served while it is alive. No
+increment may be lost or counted twice, and no lock may be granted twice. If the process notices the failure, it must
+report the cause.
 
-The calls of all its threads are counted together. A few are tried each time, and all with `make calls`.
+The system calls of all its threads are counted together. A normal run tries a few, and `make calls` tries all.
 """
 
 import asyncio

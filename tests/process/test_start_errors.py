@@ -1,7 +1,7 @@
-"""A server that cannot start, or must not go on, ends with a message that says what, where, and what to do next.
+"""Tests that a server that cannot start or continue exits with a message that gives the cause, place and remedy.
 
-What one process alone shows is in `tests/cli/test_server.py`: a port in use, a directory in use or of another member,
-listening beyond this host.
+`tests/cli/test_server.py` covers the cases that need only one process: a port in use, a directory that is in use or
+belongs to another member, and listening beyond this host.
 """
 
 import os

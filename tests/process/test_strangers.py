@@ -1,4 +1,4 @@
-"""Strangers who find the ports of a cluster cost it nothing: it serves on, counts them, and keeps its memory."""
+"""Tests that a cluster counts invalid connections to its ports, keeps serving, and uses bounded memory."""
 
 import asyncio
 import json

@@ -1,4 +1,7 @@
-"""Users of one group share a directory, and others are refused. They are numbers: no account is made."""
+"""Tests that users in one Unix group can share a directory, and that other users are denied access.
+
+The users are numeric IDs; no accounts are created.
+"""
 
 import os
 import shutil
