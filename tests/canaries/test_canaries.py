@@ -1,4 +1,7 @@
-"""The canaries are in order, and some of them are found by the seeds that found them before. All: `make canaries`."""
+"""Tests of the canaries: deliberate bugs that the simulator must detect.
+
+These tests validate the canaries, and rerun some with the seeds that detected them before. `make canaries` runs all.
+"""
 
 from dataclasses import replace
 

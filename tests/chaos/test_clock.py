@@ -1,4 +1,4 @@
-"""The wall clock of a process is shifted while it runs, and no other clock."""
+"""Tests of shifting the wall clock of a running process without affecting its other clocks."""
 
 import shutil
 import subprocess

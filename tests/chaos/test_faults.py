@@ -1,4 +1,4 @@
-"""Kinds of faults follow one another as the seed has it; real processes and links suffer each until it is undone."""
+"""Tests of choosing faults from a seed, injecting them into real processes and links, and undoing them."""
 
 import asyncio
 from collections.abc import Awaitable, Callable

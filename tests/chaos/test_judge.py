@@ -1,4 +1,4 @@
-"""The judge finds nothing in a history in which everything held, and each breach in one that was doctored."""
+"""Tests that the history checker accepts a valid history and detects each violation in a tampered history."""
 
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""The members of a run are compared by what is on their disks, whatever of their logs they have let go of."""
+"""Tests of comparing the members of a run by their data on disk, even if their logs are compacted."""
 
 import shutil
 from pathlib import Path

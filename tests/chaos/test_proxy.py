@@ -1,4 +1,4 @@
-"""The proxy passes everything on unchanged, until it is told to be bad; then in just that way."""
+"""Tests of the fault-injecting proxy, which forwards data unchanged except for the requested faults."""
 
 import asyncio
 import random

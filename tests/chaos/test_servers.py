@@ -1,4 +1,7 @@
-"""Who ended by itself, and whether a fault of its disk explains that. Programs stand in for the servers."""
+"""Tests of detecting a server that exits by itself, and whether a disk fault explains the exit.
+
+Stub programs replace the servers.
+"""
 
 import sys
 from pathlib import Path

@@ -1,6 +1,6 @@
-"""strace attaches to a process that it did not start, and what it says when it may not is read.
+"""Tests of attaching strace to a running process, and of reporting its errors.
 
-Where it is refused cannot be had everywhere, so a program stands in for strace that does what Yama makes of it.
+Not every host restricts ptrace, so a stub program imitates strace under the Yama security module.
 """
 
 import subprocess

@@ -1,4 +1,4 @@
-"""The first process of a container ends by a signal, from its first moment on."""
+"""Tests that a signal stops the command from the moment it starts, even as PID 1 of a container."""
 
 import signal
 import subprocess

@@ -1,4 +1,4 @@
-"""A server that stays awake does so only while that pays, and while nobody else wants the processor."""
+"""Tests that a server busy-polls only while commands arrive quickly and no other process needs the CPU."""
 
 import asyncio
 from types import SimpleNamespace

@@ -1,4 +1,4 @@
-"""`copycat backup` of a real server."""
+"""Tests of `copycat backup` against a real server."""
 
 import json
 from collections.abc import Iterator

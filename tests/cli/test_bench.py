@@ -1,4 +1,4 @@
-"""`copycat bench`: its numbers, and one run."""
+"""Tests of `copycat bench`: its statistics, and one short run."""
 
 import json
 from argparse import Namespace

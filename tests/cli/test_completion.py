@@ -1,4 +1,4 @@
-"""`copycat completion`: a shell that was told completes what is typed."""
+"""Tests of the shell completion scripts that `copycat completion` prints."""
 
 import subprocess
 from shutil import which

@@ -1,4 +1,4 @@
-"""The console on a computer of one's own, as a command."""
+"""Tests of `copycat console`, which serves the web console locally."""
 
 import json
 import signal

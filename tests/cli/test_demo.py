@@ -1,4 +1,4 @@
-"""`copycat demo`: it counts right, and leaves nothing behind, however it ends."""
+"""Tests that `copycat demo` counts writes correctly and cleans up, however it exits."""
 
 import json
 import signal

@@ -1,4 +1,4 @@
-"""The port for etcd admits no caller by rules that have changed, neither in new requests nor in open streams."""
+"""Tests that the etcd port never applies outdated access rules, either to new requests or to open streams."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""Every command that names a file does with `-`, links and pipes what a shell's user means."""
+"""Tests that file arguments of commands follow shell conventions for `-`, symlinks and pipes."""
 
 import json
 import os

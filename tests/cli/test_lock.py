@@ -1,4 +1,4 @@
-"""`copycat lock`: one of all runs a program at a time."""
+"""Tests of `copycat lock`, which runs a program while holding a distributed lock."""
 
 import asyncio
 import random

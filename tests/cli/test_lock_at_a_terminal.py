@@ -1,4 +1,4 @@
-"""`copycat lock` in a shell with jobs: the program has the terminal when it needs it, and is suspended as any other."""
+"""Tests of `copycat lock` under shell job control: terminal access, suspending and resuming."""
 
 import shutil
 import sys

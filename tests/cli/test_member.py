@@ -1,4 +1,4 @@
-"""`copycat member transfer` says whether another member leads."""
+"""Tests that `copycat member transfer` reports whether the leadership transfer succeeded."""
 
 import asyncio
 import json

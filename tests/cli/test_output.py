@@ -1,4 +1,4 @@
-"""A reader of stdout or stderr that stalls blocks nothing, and one that works misses nothing."""
+"""Tests that a stalled reader of stdout or stderr blocks nothing, and that a working reader misses no output."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""A program that runs while something is held: how it ends, by itself and when it has to."""
+"""Tests of how a program that runs under a lock exits or is terminated."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""Under which id a server takes part whose directory may have been lost."""
+"""Tests of choosing the member id of a server whose data directory may have been lost."""
 
 from argparse import Namespace
 from pathlib import Path

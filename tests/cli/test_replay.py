@@ -1,4 +1,4 @@
-"""`copycat replay`: a log that one release has written, applied with the next."""
+"""Tests of `copycat replay`, which applies the log of one release with the code of the next."""
 
 import importlib
 import json

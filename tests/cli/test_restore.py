@@ -1,4 +1,7 @@
-"""`copycat restore` from a backup of a replica in this process, and servers that start from what it made."""
+"""Tests of `copycat restore`, and of starting servers from the restored directories.
+
+The backups come from a replica in the test process.
+"""
 
 import asyncio
 import json

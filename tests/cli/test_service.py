@@ -1,4 +1,4 @@
-"""What a service tells systemd, through a socket of ours in the place of its own."""
+"""Tests of systemd notifications, with a test socket in place of systemd's."""
 
 import asyncio
 import os

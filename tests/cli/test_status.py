@@ -1,4 +1,4 @@
-"""What `copycat status` makes of the members' answers."""
+"""Tests of how `copycat status` summarizes the responses of the members."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""Tables and numbers for people."""
+"""Tests of formatting tables and numbers for human readers."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""What commands say of servers that do not answer."""
+"""Tests of the error messages that commands print for unreachable servers."""
 
 import re
 from pathlib import Path

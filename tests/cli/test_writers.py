@@ -1,4 +1,4 @@
-"""The demo's count of loss and duplication sees both."""
+"""Tests that the demo detects lost and duplicated writes."""
 
 import asyncio
 from typing import Any, cast

@@ -1,4 +1,4 @@
-"""What pages and examples import from `copycat.testing` stays where they say, wherever it is defined."""
+"""Tests that the names that docs and examples import from `copycat.testing` remain at their documented paths."""
 
 import re
 from importlib import import_module

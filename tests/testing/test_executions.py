@@ -1,6 +1,6 @@
-"""What clients of a real cluster see while leaders stop and links are cut, recorded and checked.
+"""Tests that record and check client histories of a real cluster under leader stops and partitions.
 
-A seed decides who does what and what breaks; not how the tasks of one event loop take turns.
+A seed determines the operations and the faults, but not the scheduling of tasks on the event loop.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""The judge of what is held finds what must not be, and nothing else, in what clients have noted."""
+"""Tests of the checker for lock holders and fencing tokens, which reads the notes that clients record."""
 
 from dataclasses import dataclass
 

@@ -1,4 +1,7 @@
-"""The checker: against trying everything, on histories written out, and on long ones with one result spoiled."""
+"""Tests of the linearizability checker.
+
+They compare it with brute force, and run it on explicit histories and on long histories with one corrupted result.
+"""
 
 import random
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""The models do what the resources say: every operation, what it answers and what it leaves."""
+"""Tests that the linearizability models match the resources in the result and effect of every operation."""
 
 from typing import Any
 

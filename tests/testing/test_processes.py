@@ -1,4 +1,4 @@
-"""Ports for servers: free, and given to nobody else, so that a server finds its own free when it starts again."""
+"""Tests of allocating server ports exclusively, so that a restarted server finds its port free."""
 
 import socket
 import subprocess

@@ -1,4 +1,4 @@
-"""What of a replica is compared with another, and what is each member's own."""
+"""Tests of which replica state is compared between members, and which is local to a member."""
 
 from copycat.raft.protocol.entries import ItemKind
 from copycat.raft.protocol.state_machine import Commit, Executor, StateMachine

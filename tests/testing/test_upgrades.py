@@ -1,4 +1,4 @@
-"""State machines that become another version: in the harness, with everything that an author has at hand."""
+"""Tests of upgrading a state machine to a later version in `StateMachineHarness`."""
 
 from collections.abc import Callable
 from dataclasses import dataclass

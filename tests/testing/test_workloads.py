@@ -1,4 +1,4 @@
-"""What clients do on any ground is judged by the history that they wrote, wherever it was."""
+"""Tests that client workloads are checked by their recorded history, wherever they ran."""
 
 import asyncio
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""`make search`: every mishap at every step of clusters that are run again and again."""
+"""Tests of `make search`, which reruns a cluster with every fault injected at every step."""
 
 import json
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Who is counted on when members come and go, as whole clusters do it: protocol §2.2, §8.1."""
+"""Tests of cluster formation and membership changes while members are down or lagging (protocol §2.2, §8.1)."""
 
 import asyncio
 

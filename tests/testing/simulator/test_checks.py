@@ -1,4 +1,4 @@
-"""Servers that compare their own states, under every fault there is: they find nothing, for nothing is wrong."""
+"""Tests that the servers' state comparisons report no false divergence under any fault."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""A cluster in virtual time: what can be done to it, and that it is one."""
+"""Tests of the simulated cluster and its faults, in virtual time."""
 
 import asyncio
 from itertools import repeat

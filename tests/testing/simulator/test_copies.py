@@ -1,4 +1,4 @@
-"""Directories put back from copies while members come and go, in virtual time: protocol §2.8."""
+"""Tests of rolled-back data directories during membership changes, in virtual time (protocol §2.8)."""
 
 import asyncio
 import random

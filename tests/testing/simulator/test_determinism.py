@@ -1,4 +1,4 @@
-"""The same seed does the same, to the byte: in another process, and whatever order its sets have."""
+"""Tests that a seed produces an identical trace in any process, regardless of set iteration order."""
 
 import subprocess
 import sys

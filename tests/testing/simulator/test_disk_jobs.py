@@ -1,4 +1,4 @@
-"""Jobs of a disk in virtual time: when they take effect, and what a crash leaves of them."""
+"""Tests of simulated disk jobs: when they take effect, and their state after a crash."""
 
 import asyncio
 from collections.abc import Callable, Coroutine

@@ -1,4 +1,7 @@
-"""Simulations that are kept, each for what it shows: `scripts/*.txt`, run by `copycat simulate --script FILE`."""
+"""Tests of the saved simulation scripts, `scripts/*.txt`.
+
+Each script demonstrates one situation. Run a script with `copycat simulate --script FILE`.
+"""
 
 from pathlib import Path
 

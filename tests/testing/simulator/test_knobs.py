@@ -1,4 +1,4 @@
-"""The knobs that seeds draw reach the product, and leave it as it was."""
+"""Tests of knobs: internal constants that a seed overrides during a run, and that are restored afterwards."""
 
 import ast
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""Links that come and go, or stand and are silent, or are slow: they may cost time, and nobody the lead."""
+"""Tests that flapping, silent or slow links may add latency but do not depose the leader."""
 
 import asyncio
 

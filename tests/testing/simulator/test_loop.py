@@ -1,4 +1,4 @@
-"""The event loop in virtual time, its hosts and their clocks."""
+"""Tests of the virtual-time event loop, its hosts and their clocks."""
 
 import asyncio
 import sys

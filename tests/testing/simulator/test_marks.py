@@ -1,4 +1,4 @@
-"""What a simulation marks, it has brought about; what it has not, it does not mark."""
+"""Tests that a simulation records a coverage mark exactly when the marked situation occurs."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""Members that come and go in a simulated cluster, and what the product must do when luck is bad."""
+"""Tests of membership changes in a simulated cluster, including changes that coincide with faults."""
 
 import pytest
 

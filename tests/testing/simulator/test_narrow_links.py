@@ -1,4 +1,4 @@
-"""Clients at the end of narrow links: while data moves they keep their servers and their locks."""
+"""Tests that clients on low-bandwidth links keep their connections and locks while data is flowing."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""Faults that were drawn can be done again from what was recorded of them, all or some."""
+"""Tests of replaying all or some of the recorded random faults of a run."""
 
 import asyncio
 from collections.abc import Callable

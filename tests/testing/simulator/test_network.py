@@ -1,4 +1,4 @@
-"""Links that fail: what arrives is in order, or its connection has ended; and who hears of that."""
+"""Tests of simulated network faults: frame order, broken connections, and which end notices a failure."""
 
 import asyncio
 from collections.abc import Callable, Coroutine

@@ -1,4 +1,4 @@
-"""What the real transport refuses, the simulated one does."""
+"""Tests that the simulated transport enforces the limits of the real transport."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""Members that are started again with other times keep what they promised with those before: protocol §3.2."""
+"""Tests that members restarted with different timeouts honour the leases granted earlier (protocol §3.2)."""
 
 import asyncio
 

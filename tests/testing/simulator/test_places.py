@@ -1,4 +1,4 @@
-"""A member whose machine is gone without a word, and that comes back at another address: protocol §2.4."""
+"""Tests of a member whose host vanishes silently and that returns at another address (protocol §2.4)."""
 
 from dataclasses import replace
 

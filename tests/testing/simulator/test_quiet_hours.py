@@ -1,4 +1,4 @@
-"""What has a time to live goes on time, though nothing else is written and members come and go: protocol §4.1."""
+"""Tests that a TTL expires on time in an idle cluster, even if members restart (protocol §4.1)."""
 
 import asyncio
 from collections.abc import Callable

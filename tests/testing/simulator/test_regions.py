@@ -1,4 +1,4 @@
-"""Clusters over regions: what a write costs there."""
+"""Tests of write latency in a cluster that spans regions."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Damage that is done to a member's disk is damage that its log can see, wherever it is done."""
+"""Tests that the log detects simulated disk corruption, wherever it is injected."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Directed schedules: what they bring about is survived, however a seed varies it. And they find what is wrong."""
+"""Tests that clusters survive the directed fault schedules with any seed, and that the schedules find injected bugs."""
 
 import pytest
 

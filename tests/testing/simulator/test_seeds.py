@@ -1,4 +1,4 @@
-"""A fixed set of seeds: real clusters, in virtual time, under the faults each draws."""
+"""Tests of real clusters in virtual time, under the random faults of a fixed set of seeds."""
 
 from functools import cache
 

@@ -1,4 +1,4 @@
-"""From a mistake in the product to a few lines that show it."""
+"""Tests of shrinking the failure caused by an injected bug to a script of a few lines."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""A listener that cannot keep up loses its place, and nothing that rests on its session."""
+"""Tests that a slow listener misses events but keeps its session and the resources that depend on the session."""
 
 import asyncio
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""Slow is not dead: disks and commands that need longer than an election timeout cost at most the time they need."""
+"""Tests that disks and commands slower than the election timeout only add latency."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""Not all is mended before it is judged: what a cluster must bear for good, and from its first moment on."""
+"""Tests of faults that are never healed, and of faults that begin before the cluster has formed."""
 
 import pytest
 
