@@ -145,7 +145,11 @@ class Life:
         return await self._level(began)
 
     async def _level(self, began: float) -> float:
-        """Seconds since `began`, when the member that was away has applied what the leader had committed then."""
+        """Wait until the restarted member has applied the current commit index.
+
+        Returns:
+            The seconds since `began`.
+        """
         wanted = 0
 
         async def is_level() -> dict[str, float] | None:

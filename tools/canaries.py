@@ -1,7 +1,8 @@
-"""Every canary, who finds it, and after how many seeds: `make canaries` searches for each, and prints them.
+"""Search for each canary (a deliberately injected bug) with the simulator, and report which check detected it.
 
-Seeds and seconds of one core are the median of three searches. Found by: the number of an invariant (reliability §1),
-or the words of a check that has none. Without the canary, the same seeds find nothing.
+`make canaries` runs this program. The number of seeds and the CPU seconds are medians of three searches. A check is
+identified by the number of its invariant (reliability §1), or by its message if it has no number. Each seed that finds
+a canary must pass when the canary is absent.
 """
 
 import argparse
@@ -17,13 +18,13 @@ from tests.canaries.search import Finding, SearchError, judge_of, search
 
 STARTS = 3
 APART = 10_000
-"""Between the first seeds of two searches."""
+"""The distance between the first seeds of two searches."""
 PROCESSES = 2
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Measure:
-    """What the searches for one canary came to."""
+    """The summary of the searches for one canary, formatted for printing."""
 
     found_by: str
     seeds: str
@@ -31,15 +32,18 @@ class Measure:
 
 
 def measure(canary: Canary, starts: int) -> Measure:
-    """Search from so many seeds. Raises SearchError when one search is in vain, or what it found is there anyway."""
+    """Search for a canary `starts` times, each from a different first seed, and summarize the results.
+
+    Raises:
+        SearchError: If a search does not find the canary, or if the seed that found it also fails without the canary.
+    """
     findings = [search(canary, start * APART) for start in range(starts)]
     for finding in findings:
         if finding.seed is None:
             spent = f"{finding.seeds} seeds and {finding.cpu_seconds} s"
             raise SearchError(f"{canary.name}: not found, in {spent}. It means that {canary.danger}")
-        search(
-            None, finding.seed, seeds=1, simulation=canary.simulation
-        )  # raises when the seed fails without the mistake
+        # This raises if the seed also fails without the canary.
+        search(None, finding.seed, seeds=1, simulation=canary.simulation)
     return Measure(
         found_by=", ".join(_judges(findings, canary)),
         seeds=f"{median(finding.seeds for finding in findings):.0f}",
@@ -48,13 +52,13 @@ def measure(canary: Canary, starts: int) -> Measure:
 
 
 def _judges(findings: Iterable[Finding], canary: Canary) -> list[str]:
-    """Who spoke, in the order of the canary's own list."""
+    """Return the checks that detected the canary, in the order in which the canary lists them."""
     spoke = {judge_of(finding.problem, canary) for finding in findings}
     return [judge if judge.isdecimal() else f"“{judge}”" for judge in canary.judges if judge in spoke]
 
 
 def main() -> int:
-    """Search for canaries, and print what found them. Returns 1 when some canary was not found as it should be."""
+    """Search for injected bugs (canaries), and print which checks found them. Exit with 1 if a search fails."""
     parser = argparse.ArgumentParser(prog="make canaries", description=main.__doc__)
     parser.add_argument("--only", default="", metavar="TEXT", help="canaries with this text in their names")
     parser.add_argument("--starts", type=int, default=STARTS, help="searches for each")

@@ -1,8 +1,8 @@
-"""The targets of `targets.py` under atheris, which keeps what takes new branches and goes on from there.
+"""Fuzz the targets of `tests/fuzz/targets.py` with atheris, a coverage-guided fuzzer.
 
-Run by `make fuzz`. Each target has a process and its share of the time. It is stopped by the first error that is not
-documented, by memory out of proportion, and by an input that takes too long. What was learned stays in `.fuzz`, and so
-does the input that a target failed at.
+`make fuzz` runs this program. Each target runs in its own process, for an equal share of the time. A target fails on an
+undocumented error, on excessive memory use, or on an input that takes too long. The corpus and any failing input are
+saved in `.fuzz`.
 """
 
 import argparse
@@ -15,12 +15,12 @@ from tests.fuzz.support import judge
 
 FOLDER = Path(".fuzz")
 INPUT_BYTES_MAX = 4096
-INPUT_SECONDS_MAX = 5  # otherwise there are thousands in a second
+INPUT_SECONDS_MAX = 5  # normally, thousands of inputs run per second
 MEMORY_MEBIBYTES_MAX = 1024
 
 
 def main() -> int:
-    """Try the targets one after another; 1 when one of them failed."""
+    """Fuzz the targets one after another. Return 1 if any target failed, and 0 otherwise."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seconds", type=int, default=300, help="for all targets together (300)")
     parser.add_argument("--only", metavar="NAME", nargs="+", help="these targets")
@@ -28,7 +28,7 @@ def main() -> int:
         "--input", metavar="FILE", type=Path, help="try this alone, which the target of --only failed at"
     )
     options = parser.parse_args()
-    from tests.fuzz.targets import TARGETS  # the process that fuzzes imports it otherwise
+    from tests.fuzz.targets import TARGETS  # imported late, because the fuzzing process must instrument this import
 
     names = options.only or list(TARGETS)
     if unknown := [name for name in names if name not in TARGETS]:
@@ -44,7 +44,7 @@ def main() -> int:
 
 
 def holds(name: str, seconds: int) -> bool:
-    """Whether a target did, for so long. Prints how it went."""
+    """Fuzz one target in a subprocess for `seconds`, print the outcome, and return whether the target passed."""
     limits = [
         f"-max_total_time={seconds}",
         f"-max_len={INPUT_BYTES_MAX}",
@@ -64,10 +64,10 @@ def holds(name: str, seconds: int) -> bool:
 
 
 def fuzz(name: str, limits: list[str]) -> None:
-    """Try one target until libFuzzer ends this process."""
-    import atheris  # installed by `make fuzz` alone
+    """Fuzz one target in this process, until libFuzzer exits the process."""
+    import atheris  # installed only by `make fuzz`
 
-    with atheris.instrument_imports(include=["copycat"]):  # hence these come late
+    with atheris.instrument_imports(include=["copycat"]):  # instruments only modules that are not yet imported
         from tests.fuzz.targets import TARGETS
     target = TARGETS[name]
     corpus = FOLDER / name

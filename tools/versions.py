@@ -1,7 +1,8 @@
-"""The tests on each Python that this machine has, and with the oldest and newest dependencies: `make versions`.
+"""Run the tests on each installed Python version, with the oldest and the newest dependencies: `make versions`.
 
-The oldest releases that pyproject.toml allows run on the oldest Python, the newest on all others. Each pair has an
-environment of its own in .venv/versions, which is made again when pyproject.toml changes, or on another day.
+The oldest Python gets the oldest dependencies that pyproject.toml allows, and all other versions get the newest. Each
+combination has its own virtual environment in .venv/versions, which is recreated daily and whenever the requirements
+change.
 """
 
 import os
@@ -24,7 +25,7 @@ ROOT: Final = Path(__file__).parent.parent
 HOME: Final = ROOT / ".venv" / "versions"
 
 EXTRAS: Final = ("fast", "cli", "certificates", "web", "examples")
-"""What users install. Tools for work on Copycat are those of requirements-dev.lock."""
+"""The extras that users install. Development tools are listed in requirements-dev.lock instead."""
 
 TOOLS: Final = ("hypothesis", "prometheus_client", "pytest", "pytest-asyncio", "pytest-timeout", "PyYAML")
 
@@ -33,30 +34,30 @@ OF_PYTHON: Final = (
     *("test_handle.py", "test_transaction.py", "test_errors.py", "testing/simulator/test_loop.py"),
     *("util/test_data_struct.py", "util/test_first_guesses.py", "util/test_tasks.py", "blocking/test_calls.py"),
 )
-"""The quick tests, which each Python runs. None starts a process, or depends on how quick the machine is."""
+"""The quick tests that run on every Python version. None of them starts a process or depends on the machine's speed."""
 
 OF_DEPENDENCIES: Final = (
     *("io/test_serializer.py", "cli/test_certificates.py", "web/test_serving.py", "etcd/test_http2.py"),
     *(f"frameworks/test_{each}.py" for each in ("celery_urls", "celery_broker", "channels", "django", "limits")),
 )
-"""Those that run besides with the oldest dependencies, and on the newest Python."""
+"""The additional quick tests that run with the oldest dependencies and on the newest Python."""
 
 NOT_QUICK: Final = ("resource/test_effort.py", "resource/test_turns.py", "collections/test_through_a_server.py")
-"""Those among them that measure, take long, or use the network."""
+"""The test files that a quick run skips, because they measure performance, are slow, or use the network."""
 
 OF_TOOLS: Final = (
     *("site", "benchmarks", "releases/test_interface.py", "releases/test_build.py"),
     *("blocking/test_generated.py", "deploy/test_manifests.py", "test_package.py"),
 )
-"""Those that need tools which these environments do not have."""
+"""The tests that are skipped because they need development tools that these environments lack."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Trial:
-    """One Python, with the oldest or the newest dependencies.
+    """A combination to test: one Python version, with either the oldest or the newest dependencies.
 
     Attributes:
-        has_extras: whether it has more than the base.
+        has_extras: Whether the optional dependencies are installed, too.
     """
 
     version: str
@@ -74,12 +75,16 @@ def project() -> dict[str, Any]:
 
 
 def supported() -> list[str]:
-    """The versions of Python that the package names, the oldest first."""
+    """Return the Python versions in the package's classifiers, oldest first."""
     return re.findall(r":: (3\.\d+)", " ".join(project()["classifiers"]))
 
 
 def oldest(requirement: str) -> str:
-    """The same requirement, for the first release that it allows. Raises ValueError if it has no lower bound."""
+    """Pin a requirement to its lower bound.
+
+    Raises:
+        ValueError: If the requirement has no lower bound.
+    """
     pinned, count = re.subn(r">=([\d.]+)[^;]*", r"==\1", requirement, count=1)
     if not count:
         raise ValueError(f"{requirement!r} has no lower bound")
@@ -87,7 +92,7 @@ def oldest(requirement: str) -> str:
 
 
 def requirements(trial: Trial) -> list[str]:
-    """What is installed for it."""
+    """Return the requirements to install in a test environment."""
     extras = [each for extra in EXTRAS if trial.has_extras for each in project()["optional-dependencies"][extra]]
     wanted = [oldest(each) if trial.is_oldest else each for each in (*project()["dependencies"], *extras)]
     pinned = (ROOT / "requirements-dev.lock").read_text("utf-8").splitlines()
@@ -95,7 +100,10 @@ def requirements(trial: Trial) -> list[str]:
 
 
 def find(version: str) -> Path | None:
-    """That Python: the one that runs this, or one on the path, of pyenv, or in .venv/python3.14 and the like."""
+    """Return the path of the interpreter for a Python version, or None if that version is not installed.
+
+    The candidates are the running interpreter, PATH, pyenv, and directories such as .venv/python3.14.
+    """
     name = f"python{version}"
     pyenv = Path(os.environ.get("PYENV_ROOT") or Path.home() / ".pyenv", "versions")
     own = HOME.parent / name / "bin" / name
@@ -103,14 +111,19 @@ def find(version: str) -> Path | None:
     ask = "import ssl, sys; print(*sys.version_info[:2], sep='.')"
     for place in places:
         if place is not None and Path(place).is_file():
-            answer = subprocess.run([place, "-c", ask], capture_output=True, text=True)  # a shim may have none
+            # A pyenv shim may have no interpreter behind it.
+            answer = subprocess.run([place, "-c", ask], capture_output=True, text=True)
             if answer.stdout.strip() == version:
                 return Path(place)
     return None
 
 
 def trials(pythons: dict[str, Path], versions: Sequence[str], *, is_quick: bool) -> Iterator[Trial]:
-    """What is tried with these Pythons, of those `versions` that are supported: the longest first."""
+    """Yield the environments to test with the installed `pythons`, slowest first.
+
+    Args:
+        versions: All supported Python versions, oldest first.
+    """
     if versions[0] in pythons:
         yield Trial(version=versions[0], python=pythons[versions[0]], is_oldest=True, has_extras=True)
     later = [each for each in pythons if each != versions[0]] or list(pythons)
@@ -120,7 +133,11 @@ def trials(pythons: dict[str, Path], versions: Sequence[str], *, is_quick: bool)
 
 
 def prepare(trial: Trial) -> Path:
-    """Make its environment, unless that is there; returns its Python. Raises CalledProcessError."""
+    """Create the virtual environment unless it is up to date, and return the path of its interpreter.
+
+    Raises:
+        CalledProcessError: If creating the environment or installing a package fails.
+    """
     home = HOME / str(trial)
     wanted = requirements(trial)
     python = home / "bin" / "python"
@@ -133,7 +150,7 @@ def prepare(trial: Trial) -> Path:
         run([*pip, "--disable-pip-version-check", "--no-compile", *wanted])
         (site,) = home.glob("lib/python*/site-packages")
         (own,) = Path(sys.prefix).glob("lib/python*/site-packages/copycat_raft-*.dist-info")
-        shutil.copytree(own, site / own.name)  # as `pip install -e .` leaves it, without building it again
+        shutil.copytree(own, site / own.name)  # imitates `pip install -e .` without another build
         (site / "copycat.pth").write_text(f"{ROOT / 'src'}\n")
         stamp.write_text(made_of)
     return python
@@ -144,7 +161,7 @@ def paths(tests: Sequence[str], flag: str = "") -> list[str]:
 
 
 def attempt(trial: Trial, tests: Sequence[str], *, is_quick: bool) -> bool:
-    """Run the tests, and say how that went. Returns whether they passed."""
+    """Run the tests in one environment, print the outcome, and return whether they passed."""
     began = time.monotonic()
     chosen = [*OF_PYTHON, *(OF_DEPENDENCIES if trial.has_extras else ())]
     quick = ["-m", "not (long or slow or process)", *paths(chosen), *paths(NOT_QUICK, "--ignore=")]

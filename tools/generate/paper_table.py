@@ -1,6 +1,6 @@
-"""tests/paper/README.md, from the tests: which test shows which section of the Raft dissertation.
+"""Generate tests/paper/README.md, which lists the tests for each section of the Raft dissertation.
 
-`make fix` writes the page; a test fails while it is stale.
+`make fix` writes the page, and a test fails if the page is out of date.
 """
 
 import ast
@@ -53,7 +53,7 @@ protocol](../../docs/reference/protocol.md#3-elections-leases-reads) says where 
 
 @dataclass(frozen=True, slots=True, order=True)
 class Shown:
-    """A test that shows a rule."""
+    """The location and name of a test that covers a section of the dissertation."""
 
     file: str
     line: int
@@ -61,7 +61,7 @@ class Shown:
 
 
 def marked() -> dict[str, list[Shown]]:
-    """The tests marked `pytest.mark.paper(section)`, by section."""
+    """Return the tests that are marked with `pytest.mark.paper(section)`, by section."""
     found: dict[str, list[Shown]] = defaultdict(list)
     for path in sorted(TESTS.rglob("test_*.py")):
         text = path.read_text(encoding="utf-8")
@@ -76,7 +76,7 @@ def marked() -> dict[str, list[Shown]]:
 
 
 def scenarios() -> dict[str, list[str]]:
-    """The scenarios that name a section of the dissertation as their source."""
+    """Return the names of the scenario files whose header cites the dissertation, by cited section."""
     found: dict[str, list[str]] = defaultdict(list)
     for path in sorted((TESTS / "scenarios").glob("*.txt")):
         head = " ".join(
@@ -89,7 +89,7 @@ def scenarios() -> dict[str, list[str]]:
 
 
 def page() -> str:
-    """The page as it should be."""
+    """Return the generated Markdown of the page."""
     tests = marked()
     scripts = scenarios()
     parts = [HEAD]

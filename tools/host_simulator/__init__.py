@@ -1,1 +1,1 @@
-"""Processes of one simulated host that share a directory, drawn from seeds."""
+"""A deterministic, seeded simulator of processes that share a data directory on one host."""

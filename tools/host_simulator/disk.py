@@ -1,7 +1,6 @@
-"""The disk of a simulated machine, as each of its processes sees it, with locks that end with the process that has
-them.
+"""Each process's view of the simulated host's disk, with file locks that are released when their process exits.
 
-The directory that the processes share can be moved or exchanged while they use it.
+The shared directory can be moved or replaced while processes are using it.
 """
 
 import errno
@@ -18,29 +17,38 @@ from copycat.testing.simulator.disk import FaultyDisk
 DIRECTORY = "data"
 
 Locks = dict[int | str, "ProcessDisk"]
-"""Who has locked which file, by its number, and which directory."""
+"""The process that holds each lock. A file is keyed by its inode number, and a directory by its real path."""
 
 
 class Directories:
-    """The directories that the path DIRECTORY can lead to: one of several of the disk, by names that no process knows.
-    None: to nothing, until a process makes one."""
+    """Tracks the real directory to which the shared path `DIRECTORY` resolves, so that moves can be simulated.
+
+    Attributes:
+        current: The real name of the directory on the disk, which processes never see. It is None after a move, until a
+            process creates a new directory.
+    """
 
     def __init__(self) -> None:
         self.named: str | None = DIRECTORY
         self._count = 1
 
     def make(self) -> None:
-        """Make one at the path, unless it is there."""
+        """Create a new directory at the shared path, unless the path already exists."""
         if self.named is None:
             self._count += 1
             self.named = f"{DIRECTORY}-{self._count}"
 
 
 class ProcessDisk:
-    """The disk as the process of this name sees it. `locks` are those of all its processes.
+    """One simulated process's view of the disk. It checks that the process writes only while it holds the lock.
 
-    Only who has locked a directory writes into it, and into a file of `clients` only who has locked that: this is how a
-    second holder is noticed. It is not let write, and `problems` tells.
+    A process may write into a directory only if it has locked that directory. It may write a file in `clients` only if
+    it has locked that file or the data directory. This is how the simulator detects two processes that serve one
+    directory: the write is refused, and is recorded in `problems`.
+
+    Args:
+        locks: The lock table, which all processes of the host share.
+        name: The name of the process.
     """
 
     def __init__(
@@ -72,20 +80,24 @@ class ProcessDisk:
         return self._entered in (None, self._directories.named)
 
     def real(self, path: str) -> str:
-        """Return where on the disk that is, for this process. Raises: FileNotFoundError."""
+        """Return the real path on the disk to which `path` resolves for this process.
+
+        Raises:
+            FileNotFoundError: If the shared directory has been moved away, and this process has not entered it.
+        """
         directory = self._entered if self._entered is not None else self._directories.named
         if directory is None:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
         return directory + path.removeprefix(DIRECTORY)
 
     def end(self) -> None:
-        """The process has ended, and the system takes its locks away."""
+        """Mark the process as exited, and release its locks as the operating system would."""
         self._is_over = True
         for number in [number for number, owner in self._locks.items() if owner is self]:
             del self._locks[number]
 
     def has_locked(self, path: str) -> bool:
-        """Whether this process has."""
+        """Return whether this process holds the lock on the file at `path`."""
         return self._disk.exists(path) and self._locks.get(self._disk.identity(path)) is self
 
     def open(self, path: str, *, create: bool = False) -> File:
@@ -134,7 +146,7 @@ class ProcessDisk:
         return self._disk.identity(self.real(path))
 
     def lock(self, path: str) -> "ProcessLock":
-        """Lock a file as the system does: it is made if missing, and says who has locked it."""
+        """Lock a file, creating it if necessary, and write this process's name into it."""
         file = self._disk.open(self.real(path), create=True)
         lock = self.lock_unchanged(path)
         try:
@@ -161,12 +173,16 @@ class ProcessDisk:
     def lock_directory(
         self, path: str, notes: Sequence[str] = (), inherited: Sequence[str] = ()
     ) -> "ProcessDirectoryLock":
-        """Lock as the system does: the directory, and the file in it, which then has these notes."""
+        """Lock a directory and its lock file, and write `notes` into the lock file."""
         self.make_directory(path)
         return ProcessDirectoryLock(self, path, notes, inherited)
 
     def check_may_write(self, path: str) -> None:
-        """Raises InvariantError for a real path that another process may have locked."""
+        """Check that this process holds the lock that it needs to write to the real path `path`.
+
+        Raises:
+            InvariantError: If the process does not hold that lock.
+        """
         if self._is_over:
             raise AssertionError(f"{self.name} has ended, and writes {path}")
         directory, name = os.path.split(path)
@@ -181,7 +197,7 @@ class ProcessDisk:
 
 
 class ProcessFile:
-    """A file that one process has open."""
+    """An open file of a simulated process. Each write checks that the process holds the required lock."""
 
     def __init__(self, process: ProcessDisk, path: str, file: File) -> None:
         self._process = process
@@ -198,7 +214,7 @@ class ProcessFile:
 
 
 class ProcessLock:
-    """A lock that a process has."""
+    """A file lock or directory lock that is held by a simulated process."""
 
     def __init__(self, locks: Locks, number: int | str, owner: ProcessDisk) -> None:
         self._locks = locks
@@ -211,7 +227,7 @@ class ProcessLock:
 
 
 class ProcessDirectoryLock:
-    """The lock of a directory, and of the file in it, that a process has."""
+    """A simulated process's locks on a data directory and on the lock file inside it."""
 
     may_move = True
 
@@ -240,7 +256,7 @@ class ProcessDirectoryLock:
         return lock
 
     def note(self, line: str, *, there: bool) -> None:
-        """Note a line, as the system does."""
+        """Add `line` to the lock file or remove it, as the real directory lock does."""
         if there != (line in self._notes):
             self._notes = [each for each in self._notes if each != line] + [line] * there
             file = self._process.open(self._path)
@@ -248,7 +264,7 @@ class ProcessDirectoryLock:
             file.write_at(0, text.ljust(file.size(), b"\n"))
 
     def check(self) -> None:
-        """Check the lock, as the system does."""
+        """Raise an error if the directory was moved, and recreate the lock file if it was deleted."""
         if not self._process.is_in_place:
             raise gone(DIRECTORY)
         if not self._process.exists(self._path):

@@ -1,7 +1,7 @@
-"""Processes of one machine that share a directory, in virtual time: `copycat.open(…, shared=True)` in each.
+"""Simulate, in virtual time, processes of one host that each call `copycat.open(…, shared=True)`.
 
-They share one disk, sockets that reach only each other, and file locks that the system releases when a process dies.
-Any process may be killed, paused or closed at any moment, and new ones start.
+The processes share one disk, local sockets, and file locks that are released when their owner dies. Any process can be
+killed, paused or closed at any moment, and new processes can start.
 """
 
 import asyncio
@@ -37,17 +37,17 @@ T = TypeVar("T")
 MEMBER = Member("node-1", "local", 2)
 SOCKET = LinkRule(latency=(0.00001, 0.0002))
 KEEPER_SECONDS = (0.1, 0.5)
-"""So long a keeper takes to begin."""
+"""The range of times that a keeper process takes to start."""
 STAY_SECONDS, TRIAL_SECONDS = 0.2, 2.0
-"""Less than for real, so that there are many keepers."""
+"""Timeouts for keeper processes. They are shorter than in production, so that a run starts many keepers."""
 KEEPER_END_SECONDS = 15.0
-"""Within this it ends after its last user: at once, unless its disk has failed."""
+"""The time within which a keeper process must exit after its last client. It exits at once unless its disk fails."""
 END_SECONDS = (0.0, 0.02)
-"""The system takes as long to take a dead process's locks away, while others notice the end of its connections."""
+"""The range of delays until a dead process's locks are released. Its connections may be seen to close earlier."""
 
 
 class Farewells(Observer):
-    """Calls on_farewell(session) for each session that was ended in order."""
+    """A server observer that calls `on_unregistered(session)` for each session that was closed cleanly."""
 
     def __init__(self, on_farewell: Callable[[int], object]) -> None:
         self._on_farewell = on_farewell
@@ -59,7 +59,7 @@ class Farewells(Observer):
 
 
 class PathTransport:
-    """Reaches who listens in the directory that the path leads to now, and listens there."""
+    """Simulates a Unix socket inside the shared directory, whose address changes when the directory is replaced."""
 
     def __init__(self, network: Transport, directories: Directories) -> None:
         self._network = network
@@ -75,21 +75,24 @@ class PathTransport:
     async def connect(
         self, address: Address, hello: bytes, handler: FrameHandler, *, timeout: float = 5.0
     ) -> Connection:
-        """Connect as the transport does."""
+        """Connect to the socket in the directory that is currently at the shared path."""
         return await self._network.connect(self._found(address), hello, handler, timeout=timeout)
 
     async def listen(self, address: Address, accept: Accept, handler: FrameHandler) -> Server:
-        """Listen as the transport does."""
+        """Listen on a socket in the directory that is currently at the shared path."""
         return await self._network.listen(self._found(address), accept, handler)
 
 
 class SharedMachine:
-    """Processes by name, each with one Copycat on the shared directory; begin them with `client`.
+    """A simulated host whose named processes each open the same shared directory. `client` starts a process.
 
     Args:
-        resources: classes of your own to allow.
-        keepers: whether a keeper holds once there are several processes, as it does for real where there are no such
-            classes. `problems`: what happened that must not.
+        resources: The user-defined resource classes that the processes allow.
+        keepers: Whether a keeper process takes over the directory once several processes use it. In production, this
+            happens if there are no user-defined classes.
+
+    Attributes:
+        problems: Descriptions of the invariant violations found so far.
     """
 
     def __init__(self, seed: int = 0, resources: Iterable[Any] = (), *, keepers: bool = False) -> None:
@@ -106,15 +109,15 @@ class SharedMachine:
         self.problems: list[str] = []
         self.faults: Counter[str] = Counter()
         self.end_seconds = END_SECONDS
-        self.rush = asyncio.Event()  # as a SimulatedCluster has
+        self.rush = asyncio.Event()  # workloads expect this attribute, as on SimulatedCluster
         self.locks: Locks = {}
         self.directories = Directories()
         self._disks: dict[str, ProcessDisk] = {}
         self._resources = tuple(resources)
         self.has_keepers = keepers
         self._boots = 1
-        self._workers: dict[str, list[SimulatedWorker]] = {}  # of each process
-        self._works: dict[str, dict[asyncio.Task[Any], None]] = {}  # what each process does
+        self._workers: dict[str, list[SimulatedWorker]] = {}  # the disk workers of each process
+        self._works: dict[str, dict[asyncio.Task[Any], None]] = {}  # the running tasks of each process
         self._closing: dict[str, None] = {}
         self._is_over = False
         loop.set_exception_handler(self._unhandled)
@@ -122,7 +125,7 @@ class SharedMachine:
     def process(
         self, name: str, *, timeout: float | None = None, resources: Iterable[Any] | None = None, **options: Any
     ) -> SharedCopycat:
-        """A process more, whose Copycat is not open yet. Options are those of SharedCopycat."""
+        """Create a process, and return its `SharedCopycat` without opening it. `options` are passed to that class."""
         allowed = self._resources if resources is None else tuple(resources)
         host, around, storage, make = self._begin(name, allowed)
         company = Company(self.start_keeper, stay=STAY_SECONDS, trial=TRIAL_SECONDS)
@@ -144,7 +147,7 @@ class SharedMachine:
         return cc
 
     def _begin(self, name: str, allowed: tuple[Any, ...]) -> tuple[Host, Surroundings, Storage, MakeServer]:
-        """A process more, and with what it may hold the directory."""
+        """Create a simulated process, and return its host, environment, storage and server factory."""
         host = self.hosts[name] = Host(self.loop, name)
         disk = self._disks[name] = ProcessDisk(self.disk, self.locks, name, self.problems, self.directories)
         chooser = self.streams[f"process {name}"]
@@ -174,7 +177,7 @@ class SharedMachine:
             )
 
         surroundings = Surroundings(
-            bury=bool,  # no process has children
+            bury=bool,  # simulated processes have no children
             disk=disk,
             boot=f"boot-{self._boots}",
             socket=lambda _path: PathTransport(self.network.transport(host), self.directories),
@@ -186,7 +189,10 @@ class SharedMachine:
         return host, surroundings, storage, make
 
     async def start_keeper(self) -> None:
-        """A process that only holds the directory; it may be killed, paused and closed like any other."""
+        """Start a keeper process after a random delay.
+
+        The keeper only serves the directory. It can be killed, paused and closed like any other process.
+        """
         begins = self.loop.now + self.streams["keepers"].uniform(*KEEPER_SECONDS)
         self.loop.call_at_true(begins, self._begin_keeper)
 
@@ -209,19 +215,22 @@ class SharedMachine:
         self.run_on(name, keep())
 
     async def client(self, name: str, **options: Any) -> SharedCopycat:
-        """A process more, and its Copycat, which is open."""
+        """Create a process, open its `SharedCopycat`, and return that handle."""
         cc = self.process(name, **options)
         return await self.run_on(name, cc.open())
 
     def run_on(self, name: str, work: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
-        """Begin a task in this process, so that it stops, and ends, with it."""
+        """Start a task in the process `name`, so that the task is paused and killed together with the process."""
         task = self.hosts[name].start(work, name=f"{name}-work")
         self._works.setdefault(name, {})[task] = None
         task.add_done_callback(lambda _task: self._works[name].pop(task))
         return task
 
     def _ended(self, session: int) -> None:
-        """Only a client ends its session in order, or a process that knows that it is dead."""
+        """Record a problem if a session was closed while its process is alive and not closing.
+
+        Only a session's own client may close it cleanly, or another process that knows that the client is dead.
+        """
         for name in self.living:
             cc: Any = self.clients[name]
             if cc._session.session_id == session and not cc.is_closing:
@@ -231,33 +240,36 @@ class SharedMachine:
         if not self._is_over:
             self.problems.append(f"at {self.loop.now:.3f} s: {context.get('message')}: {context.get('exception')!r}")
 
-    # -- who is there ------------------------------------------------------------------------------------------------
+    # -- process state -------------------------------------------------------------------------------------------------
 
     @property
     def now(self) -> float:
-        """Seconds since the beginning, by true time."""
+        """The seconds of virtual time since the simulation started, without any process's clock drift."""
         return self.loop.now
 
     def is_dead(self, name: str) -> bool:
-        """Whether this process has ended."""
+        """Return whether the process `name` has exited or was killed."""
         return self.hosts[name].is_dead
 
     @property
     def living(self) -> list[str]:
-        """The processes that were neither killed nor closed, without keepers."""
+        """The names of the processes that have been neither killed nor closed. Keeper processes are excluded."""
         return [name for name in self.clients if not self.hosts[name].is_dead and name not in self._closing]
 
     def holder(self) -> str | None:
-        """Return who holds the replica; None for a moment, or for as long as no process needs it."""
+        """Return the name of the process that runs the directory's replica.
+
+        Return None during a takeover, or while no process needs the replica.
+        """
         return next((name for name in self.hosts if self._holds(name)), None)
 
     def _holds(self, name: str) -> bool:
         return not self.hosts[name].is_dead and (self.clients.get(name) or self.keepers[name]).holds
 
-    # -- what may happen to them -------------------------------------------------------------------------------------
+    # -- faults --------------------------------------------------------------------------------------------------------
 
     def kill(self, *names: str) -> None:
-        """Kill processes as `kill -9` does, where the system lives on. What its disk was at is done in part."""
+        """Kill processes as `kill -9` does, while the host stays up. Their pending disk writes may be partly done."""
         for name in names:
             host = self.hosts[name]
             if not host.is_dead:
@@ -271,7 +283,7 @@ class SharedMachine:
                 self.loop.call_at_true(ends, self._disks[name].end)
 
     def lose_power(self) -> None:
-        """All end at once, and of what was not synced the disk keeps what it likes."""
+        """Simulate a power failure: all processes die, and the disk loses a random part of the unsynced data."""
         self.kill(*self.hosts)
         self.faults["power lost"] += 1
         for disk in self._disks.values():
@@ -280,7 +292,7 @@ class SharedMachine:
         self._boots += 1
 
     def move_directory(self) -> str:
-        """Give it another name, as `mv` does; its path leads to nothing then. Returns what `put_back` takes."""
+        """Move the shared directory away, as `mv` does, and return the name to pass to `restore_directory`."""
         self.faults["directory moved"] += 1
         moved, self.directories.named = self.directories.named, None
         if moved is None:
@@ -288,20 +300,23 @@ class SharedMachine:
         return moved
 
     def put_back(self, moved: str) -> None:
-        """Let the path lead there again; what is there now is lost."""
+        """Move a directory back to the shared path. Any directory that is now at that path is lost."""
         self.directories.named = moved
 
     def pause(self, name: str) -> None:
-        """Stop it until `resume`, as SIGSTOP does."""
+        """Pause a process until `resume` is called, as SIGSTOP does."""
         self.faults["holder paused" if self._holds(name) else "client paused"] += 1
         self.hosts[name].pause()
 
     def resume(self, name: str) -> None:
-        """Undo one `pause`."""
+        """Undo one call of `pause`."""
         self.hosts[name].resume()
 
     async def close(self, name: str) -> None:
-        """End what it does, then its Copycat, in order, and then the process; a paused one, once it is resumed."""
+        """Shut a process down cleanly: cancel its tasks, close its `SharedCopycat`, and exit.
+
+        A paused process shuts down only after it is resumed.
+        """
         if name in self.keepers:
             self.faults["keeper told to end"] += 1
             self.hosts[name].call(self.keepers[name].end)
@@ -320,7 +335,7 @@ class SharedMachine:
         await self.clients[name].close()
 
     async def _see_keepers_off(self) -> None:
-        """They end by themselves, once no process uses the directory."""
+        """Wait for the keeper processes to exit, which they must do once no process uses the directory."""
         for name in self.keepers:
             while self.hosts[name].is_paused:
                 self.resume(name)
@@ -332,7 +347,7 @@ class SharedMachine:
             await asyncio.sleep(0.01)
 
     async def end(self) -> None:
-        """Close the living, and forget the dead."""
+        """Close all live processes, and clean up the tasks of the dead processes."""
         if not self.loop.has_failed:
             for name in self.living:
                 while self.hosts[name].is_paused:
@@ -358,9 +373,12 @@ def simulate_machine(
     resources: Iterable[Any] = (),
     keepers: bool = False,
 ) -> T:
-    """Run `scenario` on a machine of its own, in virtual time; returns what it returns.
+    """Run `scenario` on a new simulated host in virtual time, and return its result.
 
-    Raises what the scenario raises; SimulationError when something happened that must not.
+    Exceptions from the scenario propagate.
+
+    Raises:
+        SimulationError: If an invariant was violated.
     """
 
     async def main() -> T:

@@ -1,7 +1,7 @@
-"""Simulates seeds of a shared directory: processes come and go, and what they saw is judged.
+"""Run a seeded simulation of a shared directory, in which processes start and die, and check its history.
 
-One process at a time may hold the directory, nothing acknowledged may be lost, no lock may have two holders, and no
-living process may be taken for dead. In the end, the locks of dead processes must be free at once.
+The invariants are that only one process serves the directory at a time, no acknowledged write is lost, no lock has two
+holders, and no live process is treated as dead. At the end, the locks of dead processes must be released promptly.
 
     report = run_shared_seed(7)
     assert not report.problems, report
@@ -31,25 +31,26 @@ from tools.host_simulator.disk import DIRECTORY
 from tools.host_simulator.machine import SharedMachine, simulate_machine
 
 SECONDS = 60.0
-"""How long processes come and go."""
+"""The default duration of the phase in which faults are injected and new processes start."""
 LIVENESS_SECONDS = 60.0
 NOTICED_SECONDS = 1.0
-"""Within this, a holder knows that its directory was moved."""
+"""The time within which the serving process must notice that its directory was moved."""
 BLINK_SECONDS = 1.0
-"""Within this, what a dead process had locked is another's. Sessions last several times as long."""
+"""The time within which a dead process's lock must pass to a waiter. Session timeouts are several times as long."""
 
 WORKS = ("election", "ledger", "lock", RUSH)
 POLL_SECONDS = 0.05
-LONGEST = 8.0  # of a fault, in seconds: more than a session lives
-POWER_LOSSES_MAX = DISK_FAILURES_MAX = 2  # each leaves more calls with an unknown outcome
+LONGEST = 8.0  # longer than the session timeout
+POWER_LOSSES_MAX = DISK_FAILURES_MAX = 2  # each one leaves more calls with an unknown outcome
 
 
 @dataclass(slots=True, kw_only=True)
 class SharedReport:
-    """The report of a seed. `problems` are what must not be; empty: all is well.
+    """The result of simulating one seed.
 
     Attributes:
-        faults: what was done, by kind.
+        problems: The invariant violations that were found. The list is empty if the seed passed.
+        faults: The number of injected faults, by type.
     """
 
     seed: int
@@ -62,7 +63,7 @@ class SharedReport:
 
 
 def run_shared_seed(seed: int, *, seconds: float = SECONDS) -> SharedReport:
-    """Simulate what this seed draws. Always returns: what went wrong is in the report."""
+    """Run the simulation for one seed. Failures are listed in the returned report, and are never raised."""
     report = SharedReport(seed=seed)
 
     async def scenario(machine: SharedMachine) -> None:
@@ -86,30 +87,33 @@ def run_shared_seed(seed: int, *, seconds: float = SECONDS) -> SharedReport:
 
 
 class MoreMachine(StateMachine, name="copycat.testing.more"):
-    """A machine that only some processes can run, and none uses: they take the place of others that hold."""
+    """An unused state machine that only some processes support, which makes them take over the directory."""
 
 
 class Swarm:
-    """The processes of a seed, as many as are drawn, each of which works; another follows each that ends. They are the
-    ground of faults."""
+    """Maintains a random number of processes that run a workload, and replaces each process that exits.
+
+    The nemesis injects its faults through the methods of this class.
+    """
 
     def __init__(self, machine: SharedMachine, chooser: Random) -> None:
         self.machine = machine
         self._chooser = chooser
         self._size = chooser.randint(2, 5)
-        self._pause = chooser.choice((0.2, 0.5, 2.0))  # between two faults
+        self._pause = chooser.choice((0.2, 0.5, 2.0))  # seconds between two faults
         self._session_timeout = chooser.choice((3.0, 5.0))
         self._began = 0
-        self._moved = 0  # how often the directory was
-        self._able = set[str]()  # who can run more than a keeper, and holds instead of one
+        self._moved = 0  # the number of times that the directory has been moved
+        # These processes support more state machines than a keeper, so they serve the directory instead of a keeper.
+        self._able = set[str]()
         self._tasks = TaskOwner("swarm")
-        self._tasks.expect_the_end()  # of what is closed while it opens
-        self._under_way: dict[asyncio.Task[None], str] = {}  # what a process begins or ends with
+        self._tasks.expect_the_end()  # a process may be closed while it is still opening
+        self._under_way: dict[asyncio.Task[None], str] = {}  # the tasks that start or close each process
         recorder = Recorder(clock=SimulatedClock(lambda: machine.now), seed=machine.streams.seed)
         self.workload = Workload(Site(machine, recorder, pace=chooser.choice((0.3, 1.0))), WORKS)
 
     def begin(self) -> None:
-        """A process more, which may be killed before it is open."""
+        """Start a new process, which may be killed before it has opened the directory."""
         self._began += 1
         name = f"process-{self._began}"
         resources = (*MACHINES, MoreMachine) if self._chooser.random() < 0.3 else MACHINES
@@ -127,12 +131,13 @@ class Swarm:
         error = None if task.cancelled() else task.exception()
         is_excused = self.machine.faults["disk failed"] or isinstance(error, DirectoryGoneError)
         if isinstance(error, StorageError) and is_excused:
-            self.machine.kill(name)  # no process held, and it could not: such a program ends
+            # No process served the directory, and this process could not open it. A real program would exit.
+            self.machine.kill(name)
         elif error is not None and not (isinstance(error, ClosedError) and self.machine.clients[name].is_closing):
             self.machine.problems.append(f"{name} could not begin, or not end: {error!r}")
 
     async def run(self, seconds: float) -> None:
-        """Let processes come and go for so long, and faults happen."""
+        """Inject faults and replace exited processes until the simulation time reaches `seconds`."""
         machine = self.machine
         chooser = self._chooser
         nemesis = Nemesis(self, FAULTS)
@@ -148,68 +153,73 @@ class Swarm:
         if self.machine.problems:
             raise SimulationError("; ".join(self.machine.problems))
 
-    # -- the ground of faults ------------------------------------------------------------------------------------------
+    # -- fault target interface ----------------------------------------------------------------------------------------
 
     @property
     def now(self) -> float:
-        """Seconds since the beginning."""
+        """The seconds of virtual time since the simulation started."""
         return self.machine.now
 
     def call_at(self, at: float, call: Callable[..., object], *arguments: Any) -> None:
-        """Call this when `now` is `at`."""
+        """Schedule `call(*arguments)` for the simulation time `at`."""
         self.machine.loop.call_at_true(at, call, *arguments)
 
     def leader(self) -> str:
-        """The process that holds the directory, or the first."""
+        """Return the process that serves the directory, or the first live process if none does."""
         return self.machine.holder() or self.machine.living[0]
 
     def there(self) -> list[str]:
-        """The processes that were neither killed nor closed."""
+        """Return the names of the processes that have been neither killed nor closed."""
         return self.machine.living
 
     def living_clients(self) -> list[str]:
-        """None: every process is a member."""
+        """Return an empty list, because the nemesis treats every process as a member and none as a pure client."""
         return []
 
     def knows(self, name: str) -> bool:
-        """Whether there has ever been a process of this name."""
+        """Return whether a process with this name has ever been started."""
         return name in self.machine.hosts
 
     def crash(self, *names: str, power: bool = False) -> None:
-        """Kill these, as `kill -9` does; or all, when the machine stops."""
+        """Kill the named processes as `kill -9` does. With `power`, simulate a power failure of the whole host."""
         if power:
             self.machine.lose_power()
         else:
             self.machine.kill(*names)
 
     def revive(self, *names: str) -> None:
-        """Leave them dead: others come."""
+        """Do nothing: dead processes are replaced by new processes, not restarted."""
 
     def pause(self, name: str) -> End:
-        """Stop a process, perhaps for longer than its session lives. Returns what ends that."""
+        """Pause a process, possibly for longer than its session timeout, and return a function that resumes it."""
         self.machine.pause(name)
         return partial(self.machine.resume, name)
 
     def close(self, members: tuple[str, ...]) -> None:
-        """Let these end in order; once they are resumed, if they are paused."""
+        """Start a clean shutdown of the named processes. A paused process shuts down after it is resumed."""
         for name in members:
             self._start(name, self.machine.close(name))
 
     def fail_disk(self, seconds: float) -> None:
-        """Let no process make anything durable for so long."""
+        """Make every disk sync fail for `seconds`."""
         self.machine.faults["disk failed"] += 1
         self.machine.disk.fail_syncs = True
         self.call_at(self.now + seconds, self.machine.disk.heal)
 
     def owner(self) -> str | None:
-        """The process that has the lock, or had it last, if it lives."""
+        """Return the process that most recently acquired the workload's lock, or None if that process is dead."""
         lock: Any = self.workload.works["lock"]
         _, owner = lock.holding.latest
         return owner if owner in self.machine.living else None
 
     def move_directory(self) -> End | None:
-        """Move the directory away, as a volume may be. Until it is back no process comes, and none may begin another.
-        Returns what puts it back."""
+        """Move the shared directory away, as if its volume were unmounted.
+
+        Until the directory is back, no new process starts, and no running process may create another directory.
+
+        Returns:
+            A function that moves the directory back, or None if there is no directory with data to move.
+        """
         machine = self.machine
         if machine.directories.named is None or not machine.disk.exists(f"{DIRECTORY}/{DATA_FILE}"):
             return None
@@ -225,16 +235,21 @@ class Swarm:
         return put_back
 
     def _check_that_no_process_holds(self, moved: int) -> None:
-        """moved: which time it was; it may have been put back, and moved again just now."""
+        """Record a problem if a running process still serves the directory after it was moved away.
+
+        Args:
+            move_number: The move to check. The check is skipped if the directory was moved back and away again since
+                then.
+        """
         is_away = self.machine.directories.named is None and moved == self._moved
         holder = self.machine.holder() if is_away else None
         if holder is not None and not self.machine.hosts[holder].is_paused:
             self.machine.problems.append(f"one directory: {holder} holds it, and it is not at its path")
 
-    # -- in the end ----------------------------------------------------------------------------------------------------
+    # -- recovery and final checks -------------------------------------------------------------------------------------
 
     async def recover(self) -> None:
-        """Wait until the last fault is over, all calls are answered, and nothing is kept by the dead."""
+        """Wait for the last fault to end, and check that calls complete and that dead processes hold no locks."""
         machine = self.machine
         await asyncio.sleep(LONGEST + 2)
         hosts = machine.hosts
@@ -260,7 +275,7 @@ class Swarm:
         self._check()
 
     async def _inherit(self) -> None:
-        """A process that has a lock is killed, and the holder of the replica with it."""
+        """Kill a lock holder together with the serving process, and check that a waiter gets the lock promptly."""
         machine = self.machine
         holder = machine.holder() or machine.living[0]
         first = holder if holder in machine.living else machine.living[0]
@@ -311,6 +326,6 @@ FAULTS: dict[str, Fault] = {
     ),
     "move-directory": Fault(draw=lambda _chance: {}, begin=Swarm.move_directory),
 }
-"""Of the faults that there are everywhere those that processes of one machine have, and a few of their own."""
+"""The faults of this simulator: the common faults that apply to a single host, plus a few host-specific faults."""
 OFTEN = (*FAULTS, *["kill"] * 5, "pause", "pause-owner", "close", "close")
-"""They are drawn from these: some more often than others."""
+"""The fault names from which the nemesis draws. Repeated names are drawn more often."""

@@ -1,13 +1,15 @@
-"""Mutation tests: change one thing in a package, run the package's own tests, and see whether they notice.
+"""Mutation testing: make one small change to a package, and check whether the package's tests fail.
 
-The changes are Cosmic Ray's operators, and one more that leaves a statement out. Its own way of running was made for
-*all* mutants of a project, one after the other and in place; a sample drawn from a seed, in copies of the tree, takes
-minutes and disturbs nobody. Places are drawn first and then one of the changes possible there, or else the twelve ways
-to replace a `+` would crowd out the one way to leave out an assignment.
+The changes come from Cosmic Ray's operators, plus an operator that deletes a statement. Cosmic Ray's own runner tests
+*all* mutants sequentially, and edits the source in place. This program tests a seeded sample in copies of the tree,
+which takes minutes and leaves the working tree untouched. It first draws a location and then a change at that location.
+Otherwise the twelve replacements for a `+` would crowd out the single way to delete an assignment.
 
-A mutant that no test notices has survived. Ask what a user would see if the change were real. Something: a test is
-missing; write it, and run the same seed again. Nothing, ever: the mutant is equivalent to the code. Nothing, because
-the line is not needed: remove the line.
+A mutant survives if no test fails. For each survivor, consider what a user would see if the change were real:
+
+- A difference: a test is missing. Write it, and run the same seed again.
+- Never any difference: the mutant is equivalent to the code.
+- No difference, because the line is unnecessary: remove the line.
 """
 
 import argparse
@@ -37,25 +39,26 @@ from cosmic_ray.plugins import get_operator, operator_names
 
 ROOT = Path(__file__).resolve().parents[2]
 SETTINGS = tomllib.loads(Path(__file__).with_name("mutation.toml").read_text(encoding="utf-8"))
-MEMORY_BYTES_MAX = 4 << 30  # a mutant that gathers for ever fails instead of taking the machine with it
-# Those that want arguments, and those that take identity for equality, which small numbers and classes do not notice.
+MEMORY_BYTES_MAX = 4 << 30  # a mutant that allocates without bound fails, instead of exhausting the machine
+# Exclude operators that need arguments, and those that swap `is` and `==`, which are equivalent for small integers and
+# classes.
 OPERATORS_LEFT_OUT = re.compile(r"Variable|.*_(Eq|NotEq|Lt|LtE|Gt|GtE)_Is(Not)?$|.*_(Is_Eq|IsNot_NotEq)$")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Mutant:
-    """One change of one file."""
+    """A version of one source file that contains a single change."""
 
-    path: Path  # below the root
+    path: Path  # relative to the repository root
     line: int
     code: str
     diff: str
 
 
 class LeaveOut:
-    """An operator in the shape of Cosmic Ray's: a statement of a function becomes `pass`.
+    """A mutation operator with Cosmic Ray's interface, which replaces a statement in a function with `pass`.
 
-    Not one that names a local variable: any test would notice that.
+    Assignments to local variables are skipped, because any test would detect their removal.
     """
 
     def mutation_positions(self, node: Any) -> Iterator[tuple[Any, Any]]:
@@ -71,14 +74,14 @@ class LeaveOut:
 
 
 def operators() -> dict[str, Any]:
-    """Every operator by name."""
+    """Return the enabled mutation operators, by name."""
     known = {name.partition("/")[2]: name for name in operator_names()}
     made = {short: get_operator(name)() for short, name in known.items() if not OPERATORS_LEFT_OUT.match(short)}
     return {**made, "LeaveOut": LeaveOut()}
 
 
 def enclosing(node: Any, *types: str) -> Any:
-    """The nearest node of one of `types` around `node`, or None."""
+    """Return the nearest ancestor of `node` whose type is in `types`, or None if there is none."""
     node = node.parent
     while node is not None and node.type not in types:
         node = node.parent
@@ -86,7 +89,7 @@ def enclosing(node: Any, *types: str) -> Any:
 
 
 def is_noise(leaf: Any) -> bool:
-    """Whether a change at `leaf` says nothing about behaviour: a type, a declaration, a message, a log line."""
+    """Return whether a change at `leaf` would affect only an annotation, a declaration, a message or a log call."""
     if enclosing(leaf, "annassign", "tfpdef") is not None or enclosing(leaf, "fstring", "decorator") is not None:
         annotated = enclosing(leaf, "annassign")
         value = annotated.children[3] if annotated is not None and len(annotated.children) > 3 else None
@@ -94,7 +97,7 @@ def is_noise(leaf: Any) -> bool:
     around = enclosing(leaf, "funcdef", "classdef")
     in_head = around is not None and leaf.start_pos < around.children[-1].start_pos
     if in_head and (around.type == "classdef" or enclosing(leaf, "param") is None):
-        return True  # bases and keywords of a class; what a function returns
+        return True  # a base or keyword of a class, or a return annotation
     condition = enclosing(leaf, "if_stmt")
     if condition is not None and condition.children[1].get_code().strip() == "TYPE_CHECKING":
         return True
@@ -103,7 +106,11 @@ def is_noise(leaf: Any) -> bool:
 
 
 def sites(package: Path) -> dict[tuple[Path, Any, str], list[tuple[str, int]]]:
-    """Where a package can be changed, by place and kind of change: the operators and which of their occurrences."""
+    """Find all possible mutations in a package.
+
+    Returns:
+        A dict that maps (file, position, operator family) to a list of (operator name, occurrence number).
+    """
     found: dict[tuple[Path, Any, str], list[tuple[str, int]]] = defaultdict(list)
     named = operators()
     for path in sorted((ROOT / package).rglob("*.py")):
@@ -119,14 +126,14 @@ def sites(package: Path) -> dict[tuple[Path, Any, str], list[tuple[str, int]]]:
 
 
 def nodes(node: Any) -> Iterator[Any]:
-    """A tree in the order in which Cosmic Ray counts occurrences."""
+    """Yield the nodes of a tree in pre-order, which is the order in which Cosmic Ray numbers occurrences."""
     yield node
     for child in getattr(node, "children", []):
         yield from nodes(child)
 
 
 def sample(package: Path, seed: int, count: int) -> Iterator[Mutant]:
-    """`count` mutants of a package, at as many places."""
+    """Yield up to `count` random mutants of a package, each at a different mutation site."""
     chance = random.Random(f"{package.as_posix()} {seed}")
     possible = sites(package)
     places = list(possible)
@@ -161,7 +168,7 @@ def compiles(code: str) -> bool:
 
 
 class Trial:
-    """Runs the tests of one package on mutants, in copies of the tree."""
+    """Runs one package's tests against mutants, in temporary copies of the source tree."""
 
     def __init__(self, package: dict[str, Any], directory: Path, workers: int) -> None:
         tests = sorted(
@@ -183,7 +190,7 @@ class Trial:
             self._copies.put(directory / str(number))
 
     def verdict(self, mutant: Mutant) -> str:
-        """ "survived", "killed", or "timeout", which is a kill too."""
+        """Run the tests against a mutant, and return "survived", "killed" or "timeout", which counts as killed."""
         copy = self._copies.get()
         target = copy / mutant.path
         original = target.read_bytes()
@@ -195,13 +202,14 @@ class Trial:
             return "timeout"
         finally:
             target.write_bytes(original)
-            os.utime(target, ns=(times.st_atime_ns, times.st_mtime_ns))  # so that its bytecode is valid again
+            os.utime(target, ns=(times.st_atime_ns, times.st_mtime_ns))  # makes the cached bytecode valid again
             self._copies.put(copy)
         return "survived" if output is None else "timeout" if "Timeout (>" in output else "killed"
 
     def _run(self, copy: Path, timeout_s: float | None, *, write_bytecode: bool = False) -> str | None:
-        """None if all tests pass, else what was printed."""
-        shutil.rmtree(copy / ".hypothesis", ignore_errors=True)  # what one mutant has taught must not serve the next
+        """Run the tests in a copy of the tree. Return None if they pass, and their output otherwise."""
+        # Examples that Hypothesis saved for one mutant must not help to kill the next.
+        shutil.rmtree(copy / ".hypothesis", ignore_errors=True)
         flags = ["-x", "-q", "-p", "no:cacheprovider", "--hypothesis-seed=0", f"--timeout={SETTINGS['test_timeout_s']}"]
         done = subprocess.run(
             [sys.executable, "-m", "pytest", *flags, *self._tests],
@@ -217,7 +225,7 @@ class Trial:
 
 
 def judge(name: str, seed: int, count: int, workers: int) -> bool:
-    """Try a sample of one package and report; whether enough were killed."""
+    """Test a sample of one package's mutants, print the results, and return whether enough mutants were killed."""
     package = SETTINGS["packages"][name]
     mutants = list(sample(Path(package["source"]), seed, count))
     with tempfile.TemporaryDirectory(prefix="mutants-") as directory, ThreadPoolExecutor(workers) as pool:

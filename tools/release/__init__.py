@@ -1,1 +1,1 @@
-"""Builds a release, and records the data that each release stores."""
+"""Tools that build a release, and that archive the data written by each release for compatibility tests."""

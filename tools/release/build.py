@@ -1,7 +1,7 @@
-"""Makes a release, and publishes nothing: `make release`.
+"""Build and verify a release without publishing it: `make release`.
 
-`dist` has the wheel, the source archive and the notes afterwards. They were tried as users will: installed from the
-files and from a git URL, each time into an environment of its own, where the first program of the README runs.
+The wheel, the source archive and the release notes are written to `dist`. The release is then installed from each
+archive and from a git URL, each time into a new virtual environment, where the README's first example must run.
 """
 
 import os
@@ -25,7 +25,7 @@ WHEEL: Final = DIST / f"{NAME}-py3-none-any.whl"
 SOURCE: Final = DIST / f"{NAME}.tar.gz"
 NOTES: Final = DIST / f"{NAME}.md"
 CHECKED: Final = ("tests/test_package.py", "tests/releases")
-"""The tests of what is published, and those that hold it against earlier releases."""
+"""The tests to run before a release: those of the package, and those of compatibility with earlier releases."""
 STARTED_SECONDS: Final = 60
 
 NEXT: Final = """
@@ -42,11 +42,11 @@ and put the notes where people look for them. Then let the tests hold this relea
 
 
 class ReleaseError(Exception):
-    """Why there can be no release yet, and what to do."""
+    """The release cannot be built. The message gives the reason and the remedy."""
 
 
 def git(*arguments: str) -> str:
-    """What git says about this repository."""
+    """Run git in this repository, and return its output."""
     done = subprocess.run(["git", "-C", str(ROOT), *arguments], capture_output=True, text=True, check=False)
     if done.returncode:
         raise ReleaseError(f"git {arguments[0]}: {done.stderr.strip()}. A release is made in a clone of the repository")
@@ -54,7 +54,11 @@ def git(*arguments: str) -> str:
 
 
 def notes_of(changelog: str, release: str) -> str:
-    """What the changelog says of its latest release, and how to upgrade to it. Raises ReleaseError for another one."""
+    """Return the release notes: the changelog's upgrade instructions and its section for the latest release.
+
+    Raises:
+        ReleaseError: If the latest release in the changelog is not `release`.
+    """
     head, *sections = re.split(r"^## ", changelog, flags=re.MULTILINE)
     latest, _, text = sections[0].partition("\n")
     if latest != release:
@@ -67,7 +71,7 @@ def notes_of(changelog: str, release: str) -> str:
 
 
 def require_new(status: str, tags: str, release: str) -> None:
-    """Raises ReleaseError when what would be built is not what is committed, or has been released."""
+    """Raise `ReleaseError` if there are uncommitted changes, or if this release already has a tag."""
     if status:
         raise ReleaseError(f"these files are not committed:\n{status}\nCommit them, or put them away with git stash")
     if f"v{release}" in tags.split():
@@ -78,7 +82,7 @@ def require_new(status: str, tags: str, release: str) -> None:
 
 
 def run(*command: str | Path, cwd: Path = ROOT, **environment: str) -> None:
-    """Run this; what it prints is shown only if it fails."""
+    """Run a command. If it fails, raise `ReleaseError` with its output."""
     done = subprocess.run(
         list(map(str, command)), cwd=cwd, env={**os.environ, **environment}, capture_output=True, text=True, check=False
     )
@@ -87,7 +91,10 @@ def run(*command: str | Path, cwd: Path = ROOT, **environment: str) -> None:
 
 
 def build(commit: str) -> None:
-    """Make the source archive, and from it, as others would, the wheel. The same commit gives the same bytes."""
+    """Build the source archive, and then build the wheel from that archive, as an installer would.
+
+    The build is reproducible: the same commit yields the same bytes.
+    """
     shutil.rmtree(DIST, ignore_errors=True)
     date = git("show", "--no-patch", "--format=%ct", commit)
     run(sys.executable, "-m", "hatchling", "build", "--target", "sdist", "--directory", DIST, SOURCE_DATE_EPOCH=date)
@@ -96,7 +103,7 @@ def build(commit: str) -> None:
 
 
 def try_out(what: str, directory: Path) -> None:
-    """Install this as a user does, ask for the version, and run the first program of the README until it works."""
+    """Install `requirement` into a new environment, check `copycat --version`, and run the README's first example."""
     python = directory / "environment" / "bin" / "python"
     run(sys.executable, "-m", "venv", directory / "environment")
     run(python, "-m", "pip", "--disable-pip-version-check", "install", what, cwd=directory)
@@ -117,7 +124,7 @@ def try_out(what: str, directory: Path) -> None:
 
 
 def main() -> None:
-    """All of it, with a line for each step."""
+    """Check, test, build and smoke-test the release, and print a line for each step."""
     commit = git("rev-parse", "HEAD")
     require_new(git("status", "--porcelain"), git("tag", "--list"), RELEASE)
     text = notes_of((ROOT / "CHANGELOG.md").read_text("utf-8"), RELEASE)

@@ -1,8 +1,11 @@
-"""Keeps what a release stores, for all later ones to open: `python -m tools.release.keep`, once for each release.
+"""Archive the data that each release writes, so that tests can check that later releases still read it.
 
-Makes `stored/COMMIT.tar.xz` for the commits that have none, by their own code: the data that `program.py` writes, and
-`threaded.py` if there is `copycat.blocking`; in `told.json` what they read of them, and what `copycat inspect` says;
-and as `*.state` the states at their ends, which `copycat repair` writes.
+Run `python -m tools.release.keep` once for each release. It creates `stored/COMMIT.tar.xz` for each released commit
+that has no archive yet, using that commit's own code. An archive contains:
+
+- The data that `program.py` writes, and that `threaded.py` writes if the release has `copycat.blocking`.
+- `told.json`, with the values that these programs read back, and the output of `copycat inspect`.
+- The final state of each data directory, as a `*.state` file written by `copycat repair`.
 """
 
 import json
@@ -29,14 +32,14 @@ SEEN: Final = (
     ("a", "--at", "end", *RESOURCES),
     ("a", "--at", "end", "--resource", "keys", *RESOURCES),
 )
-"""Of what `copycat inspect` tells everything."""
+"""The arguments of the `copycat inspect` commands whose complete output is archived."""
 THREADED_SEEN: Final = (("shared", "--at", "end", *THREADED_RESOURCES), ("etcd",), ("etcd", "--at", "end"))
 OF_PROCESSES: Final = ("lock", "socket", "clients")
-"""Files by which the processes of a directory know one another. They mean nothing in a copy."""
+"""The files through which the processes that share a directory find each other. They are meaningless in a copy."""
 
 
 def run(release: Release, directory: Path, *arguments: str) -> str:
-    """What Python prints within `directory`, with this release for `copycat`."""
+    """Run Python in `directory` with the `copycat` package of `release`, and return its standard output."""
     environment = release.environment()
     environment["PYTHONPATH"] += f":{ROOT}"
     return subprocess.run(
@@ -45,7 +48,7 @@ def run(release: Release, directory: Path, *arguments: str) -> str:
 
 
 def keep(commit: str) -> Path:
-    """Have the release write its data; the file with them."""
+    """Let the release at `commit` write its sample data, archive the data, and return the archive's path."""
     release = released(commit)
     path = STORED / f"{commit}.tar.xz"
     with tempfile.TemporaryDirectory() as name:
@@ -75,7 +78,11 @@ def keep(commit: str) -> Path:
 
 
 class Kept:
-    """What a release has kept. `told`: what it said of that."""
+    """The extracted archive of the data that an earlier release wrote.
+
+    Attributes:
+        expected: The contents of `told.json`, which records how that release itself read the data.
+    """
 
     def __init__(self, commit: str, directory: Path) -> None:
         self.commit = commit
@@ -85,14 +92,14 @@ class Kept:
         self.told: dict[str, Any] = json.loads((directory / "told.json").read_text())
 
     def copy(self, directory: Path, *members: str) -> Path:
-        """The data of these members, to be opened, in `directory`."""
+        """Copy the data directories of `members` into `directory`, so that a test can open them. Return `directory`."""
         for name in members:
             shutil.copytree(self.directory / name, directory / name)
         return directory
 
 
 def _anonymous(file: tarfile.TarInfo) -> tarfile.TarInfo | None:
-    """Without who made it, and without OF_PROCESSES."""
+    """Clear the owner of a tar entry, or return None to exclude the entry if it is one of `RUNTIME_FILES`."""
     file.uid = file.gid = 0
     file.uname = file.gname = ""
     return None if file.name.endswith(tuple(f"/{name}" for name in OF_PROCESSES)) else file

@@ -1,1 +1,1 @@
-"""Every order of a few mishaps: tried one by one, on clusters whose steps are numbered."""
+"""Exhaustive fault search: tries every sequence of a few faults on deterministic clusters with numbered steps."""

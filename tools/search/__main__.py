@@ -1,4 +1,4 @@
-"""`make search`: tries every mishap at every step, and prints what must not be as a plan that can be run again."""
+"""The `make search` command: inject each fault at each step, and print each failure as a replayable plan."""
 
 import argparse
 import logging
@@ -12,7 +12,7 @@ from tools.search.search import GROUNDS, Choice, SearchPart, run, search
 
 
 def main() -> int:
-    """Try every mishap at every step of each workload. Returns 1 when something was found."""
+    """Inject every fault at every step of each workload. Exit with status 1 if an invariant is violated."""
     parser = argparse.ArgumentParser(prog="make search", description=main.__doc__)
     parser.add_argument("only", nargs="*", help="grounds and workloads: core, members, writes, growth, …; else all")
     parser.add_argument("--mishaps", type=int, default=1, metavar="N", help="in one run, at most (default: 1)")

@@ -1,9 +1,10 @@
-"""The core alone: a few cores with disks and links that are lists, whose every step is numbered.
+"""Fault search on the Raft core alone, with in-memory disks and links, and with every step numbered.
 
-A step is whatever happens to a member: a message arrives, a write ends, a timer fires. Nothing is left to chance, so a
-run is the same again up to its first mishap. A schedule takes some milliseconds.
+A step is one event at one member: a message arrives, a write completes, or a timer fires. There is no randomness, so
+all runs are identical up to their first fault. A run takes a few milliseconds.
 
-The client asks every member that takes itself for the leader, as many clients do who have chosen different sides.
+The simulated client sends its requests to every member that believes it is the leader. It thereby stands for many
+clients on different sides of a partition.
 """
 
 import heapq
@@ -29,24 +30,35 @@ WORKLOADS: Final[dict[str, tuple[str, tuple[bytes, ...]]]] = {
     "change": ("abc", (WRITE, list_of("abcd"), list_of("abd"), WRITE)),
     "growth": ("a", (list_of("a", "b"), list_of("ab"), list_of("ab", "c"), list_of("abc"), WRITE)),
 }
-"""Who begins, and what the client wants one after another: to write, or another list of members."""
+"""For each workload, the initial members and the client's requests. A request is a write or a new configuration."""
 
 MESSAGE_KINDS = ("drop", "late")
 LASTS_MS = {"crash": 5, "away": 600, "stall": 700, "cut": 1_200, "refuse": 600}
-"""How long a mishap lasts: the process is started again at once, or is away, and others see its port refuse; it stands
-still; no link works; or they refuse. Within the longest a leader steps down, and another one is elected."""
+"""The duration of each type of fault.
+
+- crash: The process is killed, and restarts almost immediately.
+- away: The process stays down, and its peers' connections are refused.
+- stall: The process is paused.
+- cut: All links of the member drop messages.
+- refuse: All links of the member refuse connections.
+
+The longest fault gives a leader time to step down, and the other members time to elect a new leader.
+"""
 LATE_MS = 250
 
-CLIENT_MS = 150  # between two looks of the client
-PATIENCE = 4  # looks, after which it asks again
+CLIENT_MS = 150
+PATIENCE = 4  # client polls before a request is sent again
 ENOUGH_MS = 15_000
 STEPS_MAX = 5_000
 CALM_MS = 6_500
-"""Within this time after the work, all members must hold one more command. The last mishap may end in the middle."""
+"""The time after the workload within which all members must apply a new command.
+
+The last fault may still be active during part of this time.
+"""
 
 
 class Steady(random.Random):
-    """In place of chance: everything takes as little time as it may, so what comes next depends on the state alone."""
+    """A fake random generator that always returns its minimum, so that each step depends only on the current state."""
 
     def random(self) -> float:
         return 0.0
@@ -56,10 +68,13 @@ class Steady(random.Random):
 
 
 class SteppedCores(CoreCluster):
-    """A cluster whose events are taken one by one, with a client, and with mishaps in between."""
+    """A cluster of Raft cores with a simulated client. It runs one event at a time, so faults can go in between."""
 
     BEGINNING_MS = 10**10
-    """Larger than any index, and less than any round: so `fingerprint` can tell times from other numbers."""
+    """The initial clock value, which lets `fingerprint` distinguish times from other integers.
+
+    It is larger than any log index, and smaller than any heartbeat round number.
+    """
 
     def __init__(self, workload: str) -> None:
         members, self.work = WORKLOADS[workload]
@@ -67,21 +82,21 @@ class SteppedCores(CoreCluster):
         self.random = Steady()
         self.join(*sorted({name for wanted in self.work for name in wanted.decode() if name.isalpha()} - {*members}))
         self.steps = 0
-        self.done = 0  # of the work
-        self.looks = 0  # of the client since it began with what it does
-        self.rest = 0  # looks since all was done
-        self.offered: dict[str, Any] = {}  # by member, the state in which mishaps were last tried on it
+        self.done = 0  # the number of requests that have been committed
+        self.looks = 0  # client polls since the current request started
+        self.rest = 0  # client polls since the last request was committed
+        self.offered: dict[str, Any] = {}  # each member's state when faults were last tried on it
         self.post_outside(300, "client")
 
     def chance_of(self, name: str) -> Callable[[], float]:
-        """Each member has an election timeout of its own, always the same."""
+        """Return a constant random source, which gives each member its own fixed election timeout."""
         share = 0.1 + 0.3 * self.names.index(name)
         return lambda: share
 
     # -- steps -------------------------------------------------------------------------------------------------------
 
     def post_outside(self, delay: int, event: object) -> None:
-        """Let something happen that happens to no member: the client looks, or a mishap ends."""
+        """Schedule an event that belongs to no member: a client poll, or the end of a fault."""
         self.count += 1
         heapq.heappush(self.queue, (self.now + delay, self.count, "", 0, event))
 
@@ -89,7 +104,7 @@ class SteppedCores(CoreCluster):
         return not name or super().concerns(name, life, event)
 
     def coming(self) -> tuple[str, Any]:
-        """The step to come: to whom what will happen. It is then."""
+        """Return the member and event of the next step without running it, and advance the clock to its time."""
         while True:
             self.now, _, name, life, event = self.queue[0]
             if self.concerns(name, life, event):
@@ -112,8 +127,11 @@ class SteppedCores(CoreCluster):
     # -- the client --------------------------------------------------------------------------------------------------
 
     def look(self) -> None:
-        """Go on with the work if it is done, ask again if not for long, and read, from all who take themselves for the
-        leader."""
+        """Run the client once: send requests to every member that believes it is the leader.
+
+        The client moves on to the next request if the current request is committed, and resends the current request
+        every `RESEND_AFTER_POLLS` polls. It also requests a read on every poll.
+        """
         if self.done < len(self.work) and self.has_happened(self.work[self.done]):
             self.done = self.done + 1
             self.looks = 0
@@ -146,10 +164,10 @@ class SteppedCores(CoreCluster):
         else:
             super().perform(node, effect)
 
-    # -- mishaps -----------------------------------------------------------------------------------------------------
+    # -- faults --------------------------------------------------------------------------------------------------------
 
     def kinds(self) -> list[str]:
-        """List the mishaps that there could be before the step to come."""
+        """Return the types of fault that can be injected before the next step."""
         name, event = self.coming()
         if not name or self.nodes[name].paused is not None:
             return []
@@ -161,7 +179,7 @@ class SteppedCores(CoreCluster):
         ]
 
     def disturb(self, kind: str) -> None:
-        """Let this happen before the step to come."""
+        """Inject a fault of type `kind` before the next step, at the member that would take that step."""
         name, event = self.coming()
         raft = self.nodes[name].raft
         if kind in MESSAGE_KINDS:
@@ -198,15 +216,17 @@ class SteppedCores(CoreCluster):
             self.tell_both(name, lambda other: [Reachable(other)])
 
     def tell_both(self, name: str, news: Callable[[str], list[Event]]) -> None:
-        """Both ends of each link to this member notice."""
+        """Deliver connection events to both ends of each link between the member `name` and its peers."""
         for other in self.names:
             if other != name:
                 self.step(other, news(name))
                 self.step(name, news(other))
 
     def outline(self, name: str) -> Any:
-        """Sum up what a member has promised, holds and waits for. A mishap before a step that changes nothing of it has
-        the same effect as one before the next."""
+        """Summarize a member's term, vote, log, role and replication progress. Return None if the member is down.
+
+        If a step does not change this summary, a fault before that step is equivalent to a fault before the next step.
+        """
         node = self.nodes[name]
         raft = node.raft
         if raft is None:
@@ -221,10 +241,14 @@ class SteppedCores(CoreCluster):
             ([progress.match_index for progress in members], len(getattr(role, "waiting", ()))),
         )
 
-    # -- the end -----------------------------------------------------------------------------------------------------
+    # -- liveness ------------------------------------------------------------------------------------------------------
 
     def settle(self) -> None:
-        """Nothing more goes wrong: soon all must hold a new command, and one member alone must lead."""
+        """Run without new faults until there is exactly one leader and all voters have applied a new command.
+
+        Raises:
+            SimulationError: If that takes longer than `RECOVERY_TIMEOUT_MS`.
+        """
         end = self.now + CALM_MS
         asked = None
         body = b"!"
@@ -232,7 +256,7 @@ class SteppedCores(CoreCluster):
             leader = self.leader()
             raft = None if leader is None else self.nodes[leader].raft
             if leader is not None and raft is not None:
-                if asked != (leader, raft.term):  # what an old leader has taken may be lost
+                if asked != (leader, raft.term):  # a proposal to an earlier leader may have been lost
                     asked = (leader, raft.term)
                     self.propose(leader, body)
                 leading = [name for name, node in self.nodes.items() if node.raft is not None and node.raft.is_leader]
@@ -245,11 +269,11 @@ class SteppedCores(CoreCluster):
     # -- equal states ------------------------------------------------------------------------------------------------
 
     def is_quiet(self) -> bool:
-        """Whether no message is under way and no write: here schedules meet again, if they do."""
+        """Return whether no message or disk write is in flight. Only such states are compared between runs."""
         return all(not name or event == "wake" for _, _, name, _, event in self.queue)
 
     def fingerprint(self) -> int:
-        """The same for states from which the same follows."""
+        """Return a hash of the cluster's state that is equal for states with the same future behaviour."""
         last = max(self.cluster.ends, default=0)
         nodes = [
             (node.metadata, node.durable, node.faulty, self.plain(node.paused), self.plain(node.raft))
@@ -260,7 +284,7 @@ class SteppedCores(CoreCluster):
         return hash(repr((nodes, queue, sorted(self.cut), client)))
 
     def plain(self, value: Any) -> Any:
-        """`value` in plain types, with times as distances from now, and rounds from the first of their term."""
+        """Convert `value` to built-in types, with times relative to now and round numbers relative to their term."""
         kind = type(value)
         if kind is int:
             if abs(value) < self.BEGINNING_MS // 2:
@@ -278,12 +302,12 @@ class SteppedCores(CoreCluster):
 
 
 LONG_AGO_MS = 501
-"""Older than an election timeout: such times have no more influence."""
+"""An age just above the election timeout. Older timestamps no longer affect behaviour, so they compare as equal."""
 PASSED_OVER = {
     "awake_since", "config", "defers_until", "effects", "flow", "log_time", "now", "random", "read_membership", "size",
     "time", "timed_at",
 }  # fmt: skip
-"""Fields without influence on what follows, or next to none, such as estimates of the speed of links."""
+"""The fields that `fingerprint` ignores because they barely affect behaviour, such as estimates of link speed."""
 _FIELDS: dict[type, list[str]] = {}
 
 
@@ -298,7 +322,7 @@ def _fields_of(kind: type) -> list[str]:
 
 
 def play(plan: Plan, left: int, seen: dict[int, int] | None) -> PlanOutcome:
-    """Run a workload with these mishaps."""
+    """Run a plan's workload with its faults on a cluster of Raft cores. `plan.PlanRunner` describes the arguments."""
     outcome = PlanOutcome()
     try:
         cores = SteppedCores(plan.workload)
@@ -315,7 +339,7 @@ def play(plan: Plan, left: int, seen: dict[int, int] | None) -> PlanOutcome:
 
 
 def _go_to(cores: SteppedCores, mishap: Mishap) -> None:
-    """Up to the step that this one comes before, or the next that is like it."""
+    """Advance to the step at which `fault` is planned, or to the next later step with the same member and event."""
     while cores.steps < mishap.step or _named(*cores.coming()) != (mishap.member, mishap.event):
         if cores.steps > STEPS_MAX // 2:
             raise PlanError(f"no {mishap.event} comes to {mishap.member} after step {mishap.step}")
@@ -325,7 +349,10 @@ def _go_to(cores: SteppedCores, mishap: Mishap) -> None:
 
 
 def _go_on(cores: SteppedCores, left: int, seen: dict[int, int] | None, outcome: PlanOutcome) -> None:
-    """To the end, or to a state that was seen with as many mishaps left; noting where the next could be."""
+    """Run the rest of the workload, and add each possible next fault to `outcome.next_faults`.
+
+    Stop early at a state that was already explored with at least `faults_left` further faults.
+    """
     end = cores.BEGINNING_MS + ENOUGH_MS
     while cores.rest < 3 and cores.now < end:
         if seen is not None and cores.is_quiet():
@@ -350,5 +377,5 @@ def _go_on(cores: SteppedCores, left: int, seen: dict[int, int] | None, outcome:
 
 
 def _named(name: str, event: Any) -> tuple[str, str]:
-    """A step in words."""
+    """Return the member name and the event name that identify a step in a plan."""
     return name, event if isinstance(event, str) else type(getattr(event, "message", event)).__name__

@@ -1,8 +1,8 @@
-"""A cluster of cores without any I/O: messages, disks and clocks are lists, numbers and a seeded random stream.
+"""A cluster of Raft cores without I/O. The network, disks and clock are simulated in memory from a random seed.
 
-Every step of every member is checked by the invariants. A disk has a log of which some is durable, snapshots, and the
-state that its member has applied. A snapshot's file is that state as bytes, so the next member continues from exactly
-what it was sent in pieces.
+The invariants are checked after every step of every member. A fake disk holds a log with a durable prefix, snapshots,
+and the member's applied state. A snapshot file is that state encoded as bytes, so a follower continues from exactly the
+chunks that it received.
 """
 
 import heapq
@@ -66,7 +66,10 @@ from copycat.testing.simulator.invariants import ClusterWatch, MembershipWatch, 
 
 
 def list_of(active: Iterable[str], passive: Iterable[str] = (), places: str = "") -> bytes:
-    """A list of members as tests write it into a log: a,b,c;d;places, of which the core knows nothing"""
+    """Encode a configuration as the tests store it in a log entry: `voters;learners;addresses`, such as `a,b,c;d`.
+
+    The Raft core treats the encoding as opaque.
+    """
     return ";".join([",".join(active), ",".join(passive), places]).rstrip(";").encode()
 
 
@@ -82,7 +85,7 @@ Entry = tuple[int, int, int, bytes]  # last index, term, chain, body
 
 @dataclass(slots=True)
 class FakeBlock:
-    """A block as the core sees it, and its body for the test to compare."""
+    """A block of log entries, with the fields that the Raft core reads and a body that tests can compare."""
 
     first_index: int
     count: int
@@ -104,18 +107,23 @@ class FakeBlock:
 
 @dataclass(slots=True)
 class FakeDisk:
-    """`durable` is how many of `blocks` a crash leaves; `base` is the entry they follow."""
+    """An in-memory disk with a member's log, snapshots and applied state.
+
+    Attributes:
+        durable_block_count: The number of leading `blocks` that survive a crash.
+        base: The index, term and chain checksum of the entry that precedes the first block.
+    """
 
     blocks: list[FakeBlock] = field(default_factory=list)
     durable: int = 0
-    base: tuple[int, int, int] = (0, 0, 0)  # index, term, chain
-    formed: bytes = b""  # the list of members that the cluster formed with
+    base: tuple[int, int, int] = (0, 0, 0)
+    formed: bytes = b""  # the encoded configuration with which the cluster was formed
     snapshots: list[tuple[SnapshotId, bytes]] = field(default_factory=list)  # durable, oldest first, two at most
-    aside: bytes = b""  # of a leader's snapshot, so far
+    aside: bytes = b""  # the chunks of a leader's snapshot that have been received so far
     state: list[Entry] = field(default_factory=list)
 
     def open(self) -> LogView:
-        """Return what a start finds: what was durable, from the newest snapshot on, whose state is the first."""
+        """Recover as at startup: drop unsynced blocks, restore the newest snapshot, and return a view of the log."""
         del self.blocks[self.durable :]
         self.aside = b""
         self.state = []
@@ -132,7 +140,7 @@ class FakeDisk:
         return log
 
     def lists(self) -> list[Membership]:
-        """Return who takes part, as the start finds it: in the snapshot, then along the log behind it."""
+        """Return the configurations found at startup: the snapshot's or the initial one, then later ones in the log."""
         first = decode_list(self.snapshots[-1][1]) if self.snapshots else read_list(0, self.formed)
         carry = [block for block in self.blocks if block.kind in (BlockKind.INITIALIZE, BlockKind.CONFIGURE)]
         return [first, *(read_list(b.first_index, b.body) for b in carry if b.first_index > first.index)]
@@ -147,7 +155,7 @@ class FakeDisk:
         self.base = (snapshot.index, snapshot.term, snapshot.chain)
 
     def flushed(self, index: int, term: int) -> bool:
-        """Whether the log still holds what a flush wrote; then it is durable."""
+        """Mark the log as durable up to the block that ends at (`index`, `term`). Return False if no block does."""
         for number, block in enumerate(self.blocks, 1):
             if (block.last_index, block.term) == (index, term):
                 self.durable = max(self.durable, number)
@@ -170,7 +178,11 @@ class FakeDisk:
     # Snapshots.
 
     def take_snapshot(self, memberships: Memberships, keep: int = 0) -> SnapshotTaken | None:
-        """Take one of what is applied; `keep`: how many of the last entries before it the log should keep."""
+        """Take a snapshot of the applied state. Return None if nothing was applied since the last snapshot.
+
+        Args:
+            keep: The number of entries before the snapshot's index that the log should retain.
+        """
         if not self.state or (self.newest is not None and self.newest.index >= self.state[-1][0]):
             return None
         index, term, chain, _ = self.state[-1]
@@ -185,7 +197,7 @@ class FakeDisk:
         self.snapshots = sorted([*others, (snapshot, data)], key=lambda each: each[0].index)[-2:]
 
     def piece(self, effect: SendSnapshot) -> Install | None:
-        """None when the file is gone meanwhile."""
+        """Build the message with the requested snapshot chunk, or return None if the snapshot has been deleted."""
         for snapshot, data in self.snapshots:
             if snapshot == effect.snapshot:
                 return Install(
@@ -227,13 +239,17 @@ Contents = tuple[list[Entry], int, bytes]
 
 
 def encode_state(state: list[Entry], index: int, members: bytes) -> bytes:
-    """A snapshot: the state, and who takes part as of which entry."""
+    """Encode a snapshot file with the applied state, the configuration and its log index, and a checksum."""
     data = msgspec.msgpack.encode((state, index, members))
     return data + crc32(data).to_bytes(4, "little")
 
 
 def decode_state(data: bytes) -> list[Entry]:
-    """Raises: ValueError when it is not what was encoded."""
+    """Return the applied state from a snapshot file.
+
+    Raises:
+        ValueError: If the checksum does not match.
+    """
     return _decode(data)[0]
 
 
@@ -254,25 +270,28 @@ def _decode(data: bytes) -> Contents:
 
 @dataclass(slots=True)
 class Written:
-    """A flush of everything up to this block has ended: of this very write, not of an equal one that came after it."""
+    """An event that reports that the log is flushed up to `block`.
+
+    The block is compared by identity, so that the event does not apply to an equal block that was written later.
+    """
 
     block: FakeBlock
 
 
 @dataclass(slots=True, kw_only=True)
 class CoreNode(FakeDisk):
-    """A member: its core, and a disk that outlives it."""
+    """A simulated member: its Raft core, and a fake disk that survives crashes."""
 
     name: str
     raft: Raft | None = None
     watch: Watch = field(default_factory=Watch)
-    word: Word = field(default_factory=Word)  # what it has told others, in all its lives
+    word: Word = field(default_factory=Word)  # the promises made to peers, across all restarts
     metadata: tuple[int, str] = (0, "")
     faulty: bool = False  # durable blocks were lost
-    life: int = 0  # counts restarts, so that what an earlier life began is not believed
+    life: int = 0  # used to discard events that were scheduled before a restart
     flush_ms: tuple[int, int] = (1, 3)
-    persisted_at: int = 0  # when the metadata that were written last are durable
-    clear_ms: tuple[int, int] = (0, 2)  # until it is durable that a member lacks nothing any more
+    persisted_at: int = 0  # the time at which the latest metadata write becomes durable
+    clear_ms: tuple[int, int] = (0, 2)  # the range of delays for durably clearing `faulty`
     paused: list[Event] | None = None
     refused: list[bytes] = field(default_factory=list)
     changes: list[Membership] = field(default_factory=list)
@@ -282,12 +301,12 @@ class CoreNode(FakeDisk):
 
     @property
     def acknowledged(self) -> list[bytes]:
-        """The bodies that it has applied."""
+        """The bodies of the blocks that this member has applied."""
         return [body for *_, body in self.state]
 
 
 class CoreCluster:
-    """`size` cores, a network with delays and losses drawn from `seed`, and a clock in milliseconds."""
+    """A cluster of `size` Raft cores, with a millisecond clock and a network whose delays and losses follow `seed`."""
 
     BEGINNING_MS = 1_000
 
@@ -309,7 +328,7 @@ class CoreCluster:
             self.start(name)
 
     def join(self, *names: str) -> None:
-        """Members more, of whom the others do not know yet."""
+        """Start new members that are not yet in the cluster's configuration."""
         formed = self.nodes[self.names[0]].formed
         for name in names:
             self.names.append(name)
@@ -317,7 +336,7 @@ class CoreCluster:
             self.start(name)
 
     def start(self, name: str) -> None:
-        """Start a member from what its disk holds."""
+        """Start a member from the contents of its disk."""
         node = self.nodes[name]
         node.life += 1
         log = node.open()
@@ -342,35 +361,38 @@ class CoreCluster:
         self.wake(name)
 
     def chance_of(self, _name: str) -> Callable[[], float]:
-        """Return the source of this member's election timeouts."""
+        """Return the random source for the member's election timeouts."""
         return self.random.random
 
     def kill(self, name: str) -> None:
-        """Stop a member at once: only what was flushed remains."""
+        """Crash a member. Only data that was flushed to its disk survives."""
         self.nodes[name].raft = None
 
     def damage(self, name: str, kept: int) -> None:
-        """A dead member's disk loses all but the first `kept` durable blocks. It knows, and is refilled."""
+        """Truncate a crashed member's log to its first `kept` durable blocks.
+
+        The member detects the loss when it restarts, and catches up before it votes again.
+        """
         node = self.nodes[name]
         del node.blocks[kept:]
         node.durable = kept
         node.faulty = True
 
     def tell_dead(self, name: str, *witnesses: str) -> None:
-        """The connections to `name` are reset and its port refuses: `witnesses` notice, all others by default."""
+        """Report to `witnesses` (by default all other members) that connections to `name` are reset and refused."""
         for other in witnesses or self.names:
             if other != name:
                 self.step(other, [Unreachable(name, refused=False)])
                 self.step(other, [Unreachable(name, refused=True)])
 
     def tell_back(self, name: str) -> None:
-        """Everyone has a connection to `name` again."""
+        """Report to all other members that `name` is reachable again."""
         for other in self.names:
             if other != name:
                 self.step(other, [Reachable(name)])
 
     def isolate(self, name: str) -> None:
-        """Cut a member off from all others, both ways."""
+        """Drop all messages to and from a member."""
         for other in self.names:
             if other != name:
                 self.cut |= {(name, other), (other, name)}
@@ -388,7 +410,7 @@ class CoreCluster:
             self.post(max(raft.deadline_ms - self.now, 0), name, "wake")
 
     def step(self, name: str, events: list[Event]) -> None:
-        """One turn of one member."""
+        """Feed events to a member's Raft core, check the invariants, and carry out the resulting effects."""
         node = self.nodes[name]
         if node.raft is None:
             return
@@ -406,14 +428,14 @@ class CoreCluster:
         self.wake(name)
 
     def check_rounds(self, raft: Raft) -> None:
-        """11: nobody has answered a round that its leader has yet to send."""
+        """Check that no follower has acknowledged a heartbeat round that the leader has not sent (invariant 11)."""
         if isinstance(raft.role, Leader):
             for member, progress in raft.role.members.items():
                 known = progress.acknowledged_round
                 check(known <= raft.role.round, "11: a round was answered before it was sent", raft.member_id, member)
 
     def check_word(self, node: CoreNode, leader: str, answer: AppendResponse) -> None:
-        """7: a member acknowledges what is durable with it and agrees with its leader's log."""
+        """Check that the entries that a follower acknowledges are durable and match the leader's log (invariant 7)."""
         raft = node.raft
         index = answer.match_index
         others = self.nodes[leader].raft
@@ -431,13 +453,13 @@ class CoreCluster:
             )
 
     def pause(self, name: str) -> None:
-        """Let a member do nothing until `resume`: what comes meanwhile waits."""
+        """Pause a member until `resume` is called. Its events are queued meanwhile."""
         node = self.nodes[name]
         if node.raft is not None and node.paused is None:
             node.paused = []
 
     def resume(self, name: str) -> None:
-        """After a pause, handle everything that waited, in one turn."""
+        """Resume a paused member, and deliver all its queued events in one step."""
         node = self.nodes[name]
         events = node.paused or []
         node.paused = None
@@ -454,7 +476,8 @@ class CoreCluster:
                 node.blocks.pop()
             node.durable = min(node.durable, len(node.blocks))
         elif isinstance(effect, Persist):
-            node.persisted_at = max(self.now + self.random.randint(0, 2), node.persisted_at)  # one after another
+            # Metadata writes complete in order.
+            node.persisted_at = max(self.now + self.random.randint(0, 2), node.persisted_at)
             self.post(node.persisted_at - self.now, node.name, Persisted(effect.term, effect.vote, effect.lease_ms))
         elif isinstance(effect, ClearFault):
             node.faulty = False
@@ -502,7 +525,7 @@ class CoreCluster:
             self.post(self.random.randint(*self.delay_ms), receiver, event)
 
     def run(self, duration_ms: int) -> None:
-        """Let time pass."""
+        """Advance the clock by `duration_ms`, and process all events that are due in that time."""
         end = self.now + duration_ms
         while self.queue and self.queue[0][0] <= end:
             self.now, _, name, life, event = heapq.heappop(self.queue)
@@ -511,18 +534,18 @@ class CoreCluster:
         self.now = end
 
     def concerns(self, name: str, life: int, event: Any) -> bool:
-        """Whether what was to happen to a member still has a meaning there."""
+        """Return whether a scheduled event still applies, given restarts, moved timers and truncations since then."""
         node = self.nodes[name]
         if node.raft is None or node.life != life:
             return False
         if event == "wake":
-            return node.raft.deadline_ms <= self.now  # else it has been put off since
+            return node.raft.deadline_ms <= self.now  # otherwise the deadline has been postponed
         if isinstance(event, Written):
             return any(block is event.block for block in node.blocks)
         return not isinstance(event, Applied) or event.index > node.raft.applied_index
 
     def happen(self, name: str, event: Any) -> None:
-        """A message has come, a write has ended, or it is time for something."""
+        """Deliver a scheduled event to a member: a message, a completed write or a timer."""
         node = self.nodes[name]
         if event == "wake":
             self.step(name, [])
@@ -533,16 +556,17 @@ class CoreCluster:
             self.step(name, [Flushed(event.block.last_index, event.block.term)])
         else:
             if isinstance(event, Persisted):
-                node.metadata = (event.term, event.vote)  # only now: a crash before that takes the vote with it
+                # Store the term and vote only now, so that an earlier crash loses them.
+                node.metadata = (event.term, event.vote)
             self.step(name, [event])
 
     def leader(self) -> str | None:
-        """The ready leader of the highest term, if there is one."""
+        """Return the name of the ready leader with the highest term, or None if there is no ready leader."""
         ready = [node for node in self.nodes.values() if node.raft is not None and node.raft.is_ready]
         return max(ready, key=lambda node: node.raft.term if node.raft else 0).name if ready else None
 
     def elect(self, limit_ms: int = 10_000) -> str:
-        """Run until a leader is ready."""
+        """Run until a leader is ready, and return its name."""
         for _ in range(limit_ms // 10):
             self.run(10)
             if (name := self.leader()) is not None:
@@ -553,7 +577,7 @@ class CoreCluster:
         self.step(name, [Proposed(count=count, body=body)])
 
     def take_snapshot(self, name: str, keep: int) -> None:
-        """A member that is up snapshots what it has applied, and lets go of all but `keep` entries before that."""
+        """Make a running member take a snapshot, and compact its log except for the last `keep` entries before it."""
         node = self.nodes[name]
         if node.raft is not None and node.paused is None:
             event = node.take_snapshot(node.raft.memberships, keep)
@@ -561,19 +585,19 @@ class CoreCluster:
                 self.step(name, [event])
 
     def change(self, name: str, active: Iterable[str], passive: Iterable[str] = ()) -> None:
-        """Ask a member to have the list of members replaced."""
+        """Propose a new configuration to the member `name`, with `active` as voters and `passive` as learners."""
         self.step(name, [ChangeProposed(list_of(active, passive))])
 
     def read(self, name: str, token: object) -> None:
         self.step(name, [ReadRequested(token)])
 
     def bodies(self, name: str) -> list[bytes]:
-        """Return what a member's log holds, without the leaders' own first entries."""
+        """Return the bodies of the command blocks in a member's log, without the leaders' initial entries."""
         return [block.body for block in self.nodes[name].blocks if block.kind == 2]
 
 
 def append_of(effect: Replicate, blocks: list[FakeBlock]) -> Append:
-    """The message a replication effect stands for."""
+    """Build the `Append` message that a `Replicate` effect describes."""
     return Append(
         term=effect.term,
         previous_index=effect.previous_index,

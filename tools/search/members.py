@@ -1,10 +1,13 @@
-"""Whole members: a simulated cluster with real clients. Its steps are what members receive from one another, and write.
+"""Fault search on a simulated cluster of complete servers, with real clients.
 
-Here a mishap may also be one of a directory, of which the core knows nothing. A schedule takes a tenth of a second.
+A step is a message from one member to another, or a disk write. Unlike the search on the Raft core, this search also
+injects faults into data directories. A run takes about a tenth of a second.
 
-Many first mishaps lead to the same situation, a little sooner or later. Second mishaps are tried only once in each.
+Many first faults lead to the same situation at slightly different times. Second faults are tried only once per
+situation.
 
-After the last mishap all is mended. Then one member alone must lead, and clients must find what they were answered.
+After the last fault, the cluster is healed. There must then be exactly one leader, and clients must be able to read
+every acknowledged write.
 """
 
 import asyncio
@@ -44,9 +47,9 @@ LASTS: Final = {
     "empty": 1.0,
     "rot": 0.3,
 }
-"""For how many seconds; then it is mended."""
+"""The number of seconds after which each type of fault is undone."""
 FORGETFUL: Final = ("old", "empty", "rot")
-"""The directory is put back to what it was before the first step, is empty, or has lost its last record."""
+"""The faults that lose data: the directory is rolled back to before the first step, wiped, or loses its last record."""
 
 WRITES = 2
 HELD_SECONDS = 0.5
@@ -55,13 +58,13 @@ SIDE_SECONDS = 2.0
 WORK_SECONDS = 60.0
 CALM_SECONDS = 30.0
 HASTE_SECONDS = 0.005
-"""After the promise with which an older copy starts."""
+"""The delay between the end of a rolled-back member's vote lockout at startup and the forced election."""
 MEETING_SECONDS = 2.0
-"""For members that start last: by then they have met the others, or lead a cluster of their own."""
+"""The time that a restarted member needs to contact its peers, or else to become the leader of a new cluster."""
 
 
 class LastMishaps:
-    """Tries each of these mishaps in a fork made at its step, so that what came before is run only once."""
+    """Tries each candidate for a plan's last fault in a forked process, so that the earlier steps run only once."""
 
     def __init__(self, mishaps: Iterable[Mishap] = ()) -> None:
         self.by_step: dict[int, list[Mishap]] = {}
@@ -71,31 +74,31 @@ class LastMishaps:
         self._is_fork = False
 
     def fork(self, step: int, begin: Callable[[str, str], None]) -> None:
-        """Let a fork begin each mishap of this step, one after another."""
+        """For each fault planned at `step`, fork a child that injects the fault, and wait for the child's result."""
         loop = asyncio.get_running_loop()
         for mishap in self.by_step.pop(step, ()):
             if not (child := os.fork()):
                 self._is_fork = True
                 self.by_step.clear()
-                gc.disable()  # it would have every page copied
-                asyncio._set_running_loop(loop)  # which a fork forgets
+                gc.disable()  # a collection would touch every page and defeat copy-on-write
+                asyncio._set_running_loop(loop)  # asyncio forgets the running loop after a fork
                 return begin(mishap.kind, mishap.member)
             if not os.waitpid(child, 0)[1]:
                 self.borne.add(mishap)
         return None
 
     def end(self, *, is_borne: bool) -> None:
-        """End this process if it is a fork."""
+        """If this process is a forked child, exit with a status that reports whether the run passed."""
         if self._is_fork:
             os._exit(not is_borne)
 
 
 class MemberSteps(Trace):
-    """Numbers what members do, and lets mishaps happen to them.
+    """A simulator trace that numbers the members' steps, and injects the plan's faults at those steps.
 
     Args:
-        forgetful: gets the members that lose data, and whether each was the last leader then.
-        seen: the situations in which mishaps were offered; None: they are offered again.
+        data_losses: Is filled with each member that loses data, and whether it was the latest leader at that time.
+        seen: The situations for which next faults were already listed. If None, faults are listed for every situation.
     """
 
     def __init__(
@@ -119,9 +122,9 @@ class MemberSteps(Trace):
         self.to_come = list(plan.mishaps)
         self.copies = {name: node.copy() for name, node in cluster.nodes.items()}
         self.is_counting = True
-        self.ends = 0.0  # when the last mishap does
+        self.ends = 0.0  # the time at which the last fault ends
         self.forgetful = forgetful
-        self._emptied: set[str] = set()  # members whose directory is not the one that the cluster knows
+        self._emptied: set[str] = set()  # members whose data directory has been wiped
         self._offered: dict[str, Any] = {}
 
     def record(self, time: float, what: str, *facts: object, data: bytes = b"") -> None:
@@ -152,8 +155,11 @@ class MemberSteps(Trace):
             self.outcome.branches += mishaps
 
     def _situation(self, name: str) -> int:
-        """Sum up what has happened to whom, whether it lasts, how all members stand to one another, and how far the
-        clients are. Of indexes only their order counts. Messages under way and times do not."""
+        """Return a hash of the current situation, to recognize steps at which further faults would be equivalent.
+
+        The hash covers the faults so far, whether one is still active, the state of all members, and the clients'
+        progress. Only the relative order of log indexes counts. Messages in flight and times are ignored.
+        """
         outlines = [self._outline(each) for each in self.cluster.nodes]
         indexes = sorted({index for each in outlines if each is not None for index in each[3:]})
         members = tuple(each and (*each[:3], *map(indexes.index, each[3:])) for each in outlines)
@@ -161,7 +167,7 @@ class MemberSteps(Trace):
         return hash((self._happened, self.cluster.loop.now < self.ends, name, members, work))
 
     def _outline(self, name: str) -> Any:
-        """Sum up what it has promised and holds. While that is the same, a mishap has the same effect."""
+        """Summarize a member's term, vote, role and log. Faults are equivalent while this summary is unchanged."""
         server = self.cluster.nodes[name].server
         if server is None or server.driver is None:
             return None
@@ -175,7 +181,7 @@ class MemberSteps(Trace):
         if kind in FORGETFUL:
             leaders = cluster.invariants.leaders
             self.forgetful[name] = self.forgetful.get(name, False) or leaders[max(leaders)] == name
-            if is_exception(self.forgetful, is_still=False):  # whatever follows
+            if is_exception(self.forgetful, is_still=False):  # the run passes regardless of the remaining steps
                 self._last.end(is_borne=True)
         if kind in ("kill", "power", "away"):
             cluster.crash(name, power=kind == "power")
@@ -195,7 +201,7 @@ class MemberSteps(Trace):
             self._emptied.add(name)
         else:
             cluster.crash(name)
-            if name not in self._emptied:  # else there is nothing left to lose
+            if name not in self._emptied:  # a wiped directory has nothing left to lose
                 cluster.invariants.forget(name)
                 rot_last_record(cluster, name)
         self.ends = max(self.ends, loop.now + LASTS[kind])
@@ -203,18 +209,18 @@ class MemberSteps(Trace):
 
     def _resume(self, name: str) -> None:
         host = self.cluster.nodes[name].host
-        if host is not None and host.is_paused:  # it may have been killed since, or all mended
+        if host is not None and host.is_paused:  # it may have been killed or resumed in the meantime
             self.cluster.resume(name)
 
     def _start_all(self) -> None:
-        """Start an older copy when all others are there, as docs/topics/durability.md says."""
+        """Start a rolled-back member with all other members reachable, as docs/topics/durability.md requires."""
         self.cluster.heal()
         self.cluster.start(*(name for name, node in self.cluster.nodes.items() if node.may_start))
         loop = self.cluster.loop
         loop.call_at_true(loop.now + self.cluster.config.lease_ms / 1000 + HASTE_SECONDS, self._hasten)
 
     def _hasten(self) -> None:
-        """The copy may vote from now on: let members that lack entries campaign at once, whatever their timers say."""
+        """Make leaderless members with outdated logs campaign immediately, now that the rolled-back member may vote."""
         nodes = self.cluster.nodes.values()
         drivers = [(node.host, node.server.driver) for node in nodes if node.server and node.server.driver]
         ends = [(driver.raft.log.last_term, driver.raft.log.last_index) for _, driver in drivers]
@@ -225,7 +231,7 @@ class MemberSteps(Trace):
 
 
 def rot_last_record(cluster: SimulatedCluster, name: str) -> None:
-    """Flip a bit of what was written last, which then looks like a write that was torn."""
+    """Flip a bit in the last record of a member's log, so that the record looks like a torn write."""
     disk = cluster.nodes[name].disk
     for path in sorted((f"{name}/{each}" for each in disk.list(name) if each.endswith(".log")), reverse=True):
         end = len(disk.contents(path).rstrip(b"\0"))
@@ -238,19 +244,19 @@ def rot_last_record(cluster: SimulatedCluster, name: str) -> None:
 
 
 class SteppedClients:
-    """`writer` writes, and reads what it wrote. `near` and `far` come while it does, and take turns with a lock."""
+    """The clients of a run: `writer` writes a key and reads it back, while `near` and `far` contend for a lock."""
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         self.cluster = cluster
         self.acknowledged = 0
         self.holders: list[str] = []
-        self.cluster_id = b""  # as the first client found it
+        self.cluster_id = b""  # the ID of the cluster that the first client reached
 
     async def open(self, name: str) -> CopycatClient:
-        """Open a client, which must hear of the end of its session only when that has ended.
+        """Open a client, and check that it reports a lost session only if the session has really ended.
 
-        A new client cannot know that a first member with an empty directory is not the cluster. It stays with that
-        member, and is started again, as docs/topics/durability.md says.
+        A new client cannot tell that a bootstrap member with a wiped directory has formed a different cluster. Such a
+        client would stay with that member, so it is restarted, as docs/topics/durability.md advises.
         """
         client = await self.cluster.client(name, session_timeout=SESSION_SECONDS)
         engine = engine_of(client)
@@ -290,7 +296,7 @@ class SteppedClients:
 
 
 async def until_done(call: Callable[[], Awaitable[R]]) -> R:
-    """Call again, as programs do, until it succeeds."""
+    """Retry `call` after each `CopycatError` until it succeeds, as an application would."""
     while True:
         try:
             return await call()
@@ -302,11 +308,11 @@ async def until_done(call: Callable[[], Awaitable[R]]) -> R:
 
 
 async def _write(_cluster: SimulatedCluster) -> None:
-    """Nothing more happens."""
+    """Do nothing: this workload consists only of the clients' requests."""
 
 
 async def _change(cluster: SimulatedCluster) -> None:
-    """Another member takes the place of c, unless it loses its disk first."""
+    """Add the member d and remove the member c. Do not wait for d to become a voter if d loses its disk."""
     cluster.join("d")
     await cluster.until(lambda: _votes(cluster, "d") or cluster.nodes["d"].is_lost, WORK_SECONDS, "the vote of d")
     while not cluster.membership.has_left("c"):
@@ -315,7 +321,7 @@ async def _change(cluster: SimulatedCluster) -> None:
 
 
 async def _change_sides(cluster: SimulatedCluster) -> None:
-    """The client `far` reaches all but the first leader, and later that one alone."""
+    """Partition the client `far` first from the initial leader, and then from all other members."""
     leader = cluster.leader()
     others = [name for name in cluster.nodes if name != leader]
     for side in ([leader], others):
@@ -329,16 +335,22 @@ def _votes(cluster: SimulatedCluster, name: str) -> bool:
 
 
 WORKLOADS: Final = {"writes": (3, _write), "growth": (1, _write), "change": (3, _change), "sides": (3, _change_sides)}
-"""By how many members the cluster is formed, and what happens while clients work. A single one has grown before."""
+"""For each workload, the initial cluster size and a coroutine that runs concurrently with the clients.
+
+A cluster that starts with one member is grown to three before the clients start.
+"""
 
 
 def play(plan: Plan, left: int, seen: dict[int, int] | None) -> PlanOutcome:
-    """Run a workload with these mishaps."""
+    """Run a plan's workload with its faults on complete servers. `plan.PlanRunner` describes the arguments."""
     return _play(plan, left, seen, LastMishaps())
 
 
 def borne(plan: Plan, mishaps: Iterable[Mishap]) -> set[Mishap]:
-    """Return those of a plan's branches after which all is well. That is quicker than playing each."""
+    """Return the subset of `faults` that cause no failure when each is appended to `plan`.
+
+    This forks at each fault's step, which is faster than running each extended plan from the start.
+    """
     last = LastMishaps(mishaps)
     is_borne = False
     try:
@@ -381,14 +393,21 @@ def _play(plan: Plan, left: int, seen: dict[int, int] | None, last: LastMishaps)
 
 
 def is_exception(forgetful: Mapping[str, bool], *, is_still: bool) -> bool:
-    """Whether docs/topics/durability.md allows for what went wrong. If a majority has lost data, no leader is elected
-    until an operator decides. If the last leader is one of them, no other member may know what was lost."""
+    """Return whether docs/topics/durability.md permits a failure, given the members that lost data.
+
+    If a majority has lost data, no leader is elected until an operator intervenes. If the latest leader is in that
+    majority, the other members may be unable to detect the loss, so any failure is permitted.
+
+    Args:
+        data_losses: Maps each member that lost data to whether it was the latest leader at that time.
+        is_stalled: Whether the failure is only a lack of progress.
+    """
     return len(forgetful) >= majority(3) and (is_still or any(forgetful.values()))
 
 
 async def _judge(cluster: SimulatedCluster, clients: SteppedClients) -> None:
     for node in cluster.nodes.values():
-        if isinstance(node.failure, InvariantError):  # which the cluster passes over where a disk was wiped
+        if isinstance(node.failure, InvariantError):  # the cluster ignores these once a disk was wiped
             raise node.failure
 
     def leads_alone() -> bool:

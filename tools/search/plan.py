@@ -1,13 +1,13 @@
-"""Plans: a workload, and mishaps at numbered steps of it, as text that people can read, run again and keep.
+"""Fault plans: a workload and the faults to inject at its numbered steps, in a text format that can be replayed.
 
-    # A new leader must not lose what the old one was answered.
+    # A new leader must not lose entries that the old leader committed.
     core writes
     26 crash b VoteRequest
     31 drop c Append
 
-The first line names a ground (`search.GROUNDS`) and one of its workloads. Each other line is a mishap: the number of
-the step that it comes before, its kind, and what was about to happen where. If a release takes a few steps more, the
-mishap comes before the next such event.
+The first line names a search target (`search.TARGETS`) and one of its workloads. Each other line is a fault: the number
+of the step before which it is injected, its type, and the member and event of that step. If a later release needs a few
+more steps, the fault is injected before the next matching event.
 """
 
 from collections.abc import Callable
@@ -18,12 +18,12 @@ from copycat.errors import UsageError
 
 
 class PlanError(UsageError, ValueError):
-    """A plan that cannot be read, or does not fit the run."""
+    """A plan cannot be parsed, or its faults do not match the steps of the run."""
 
 
 @dataclass(frozen=True, slots=True)
 class Mishap:
-    """`kind` happens to `member` before step number `step`, which is `event`."""
+    """A fault of type `kind`, injected at `member` just before step number `step`, whose event is `event`."""
 
     step: int
     kind: str
@@ -36,7 +36,7 @@ class Mishap:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """Mishaps in a workload, in order."""
+    """A search target, one of its workloads, and the faults to inject, in order."""
 
     ground: str
     workload: str
@@ -46,12 +46,16 @@ class Plan:
         return "\n".join([f"{self.ground} {self.workload}", *map(str, self.mishaps)])
 
     def then(self, *mishaps: Mishap) -> Self:
-        """Return the plan with these at its end."""
+        """Return a copy of this plan with `faults` appended."""
         return type(self)(self.ground, self.workload, (*self.mishaps, *mishaps))
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Read a plan; a semicolon ends a line, too. Raises PlanError."""
+        """Parse a plan from text in which newlines or semicolons separate the lines.
+
+        Raises:
+            PlanError: If the text is malformed.
+        """
         lines = [line.split() for line in text.replace(";", "\n").splitlines()]
         lines = [words for words in lines if words and not words[0].startswith("#")]
         try:
@@ -66,14 +70,15 @@ class Plan:
 
 @dataclass(slots=True, kw_only=True)
 class PlanOutcome:
-    """The end of a run.
+    """The result of running one plan.
 
     Attributes:
-        problem: what must not be; "" when all is well.
-        branches: the mishaps that could come next.
-        steps: how many there were.
-        is_merged: it came to a state from which others went on before.
-        alike: how many mishaps are left out of `branches`, because others were in the same situation before.
+        problem: A description of the violated invariant, or "" if the run passed.
+        next_faults: The faults that could be appended to the plan.
+        steps: The number of steps in the run.
+        is_merged: Whether the run stopped early, because it reached a state that another run had already explored.
+        equivalent_count: The number of faults omitted from `next_faults`, because they were already tried in an
+            equivalent situation.
     """
 
     problem: str = ""
@@ -84,7 +89,8 @@ class PlanOutcome:
 
 
 Play = Callable[[Plan, int, dict[int, int] | None], PlanOutcome]
-"""`play(plan, left, seen)` runs a plan. `left`: how many mishaps more will be tried.
+"""A function `run_plan(plan, faults_left, seen)` that runs one plan.
 
-`seen`: the states met so far, and how many were left there; None: equal states are not merged.
+`faults_left` is the number of further faults that the search will append to the plan. `seen` maps the hash of each
+explored state to the `faults_left` with which it was explored. If `seen` is None, equal states are not merged.
 """

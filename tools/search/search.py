@@ -1,7 +1,8 @@
-"""Tries all plans with so many mishaps: each where an undisturbed run takes a step, the next wherever that leads.
+"""Explore all plans with up to a given number of faults.
 
-The work is divided by first mishaps. What is done stands in a file, so that a search can be continued. If any module of
-Copycat has changed since, it begins anew.
+The first fault is tried at each step of a fault-free run, and each further fault at each step of the resulting run. The
+work is divided into parts by the first fault. Finished parts are recorded in a file, so that a search can be resumed.
+The search starts over if any module of Copycat has changed.
 """
 
 import json
@@ -25,15 +26,16 @@ GROUNDS: Final[dict[str, tuple[Play, tuple[str, ...]]]] = {
     "core": (core.play, tuple(core.WORKLOADS)),
     "members": (members.play, tuple(members.WORKLOADS)),
 }
-"""Where plans are played, and with which workloads."""
+"""For each search target, the function that runs a plan on it, and the names of its workloads."""
 
 
 @dataclass(slots=True)
 class SearchPart:
-    """The results of all plans that begin in the same way.
+    """The combined results of all plans that start with the same faults.
 
     Attributes:
-        findings: the first plan of each kind, and its problem.
+        prefix: The plan, as text, that all plans of this part extend.
+        findings: For each type of failure, the first plan that caused it and the description of the failure.
     """
 
     begins: str
@@ -51,7 +53,12 @@ class SearchPart:
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """A choice among the next mishaps: of these kinds, or of all if there are none, every n-th."""
+    """A filter for the faults that the search tries next.
+
+    Attributes:
+        kinds: The fault types to try. An empty set means all types.
+        every: Try only every n-th of the matching faults.
+    """
 
     kinds: frozenset[str] = frozenset()
     every: int = 1
@@ -67,7 +74,11 @@ ALL: Final = Choice()
 
 
 def run(plan: Plan) -> str:
-    """Play one plan; returns the problem, or "". Raises PlanError."""
+    """Run one plan, and return a description of the failure, or "" if the plan passes.
+
+    Raises:
+        PlanError: If the target or workload is unknown, or if a fault does not match the run.
+    """
     play, workloads = GROUNDS.get(plan.ground, (None, ()))
     if play is None or plan.workload not in workloads:
         raise PlanError(f"there is no {plan.ground} {plan.workload}")
@@ -75,7 +86,11 @@ def run(plan: Plan) -> str:
 
 
 def first_mishaps(ground: str, workload: str, choice: Choice = ALL) -> list[Plan]:
-    """The plans with one mishap. Raises PlanError when the undisturbed run fails."""
+    """Return all plans for a workload that have exactly one fault.
+
+    Raises:
+        PlanError: If the workload fails even without faults.
+    """
     plan = Plan(ground, workload)
     outcome = GROUNDS[ground][0](plan, 1, None)
     if outcome.problem:
@@ -84,7 +99,7 @@ def first_mishaps(ground: str, workload: str, choice: Choice = ALL) -> list[Plan
 
 
 def explore(plan: Plan, left: int, choice: Choice = ALL, seen: dict[int, int] | None = None) -> SearchPart:
-    """Play this plan, and all that have up to `left` mishaps more."""
+    """Run `plan` and every extension of it with up to `faults_left` more faults."""
     part = SearchPart(str(plan))
     plans = [(plan, left)]
     while plans:
@@ -106,13 +121,13 @@ def explore(plan: Plan, left: int, choice: Choice = ALL, seen: dict[int, int] | 
 
 
 def shrunk(plan: Plan, problem: str) -> Plan:
-    """Leave out mishaps without which the same rule is broken."""
+    """Return `plan` without the faults that are not needed to cause the same type of failure."""
     for place in range(len(plan.mishaps)):
         smaller = Plan(plan.ground, plan.workload, (*plan.mishaps[:place], *plan.mishaps[place + 1 :]))
         try:
             if kind(run(smaller)) == kind(problem):
                 return shrunk(smaller, problem)
-        except PlanError:  # without that one, this step does not come
+        except PlanError:  # without the removed fault, a later fault's step never occurs
             continue
     return plan
 
@@ -128,12 +143,15 @@ def search(
     folder: Path | None = None,
     tell: Callable[[SearchPart], object] = lambda _part: None,
 ) -> tuple[SearchPart, int]:
-    """Explore all plans with up to so many mishaps. Returns what came of them, and how many parts are left.
+    """Explore all plans with up to `faults_max` faults.
 
     Args:
-        seconds: after which no part is begun.
-        folder: has a file that says what is done; None: nothing is kept.
-        tell: called with each part.
+        seconds: The time after which no new part of the search is started.
+        folder: The directory for the file that records finished parts. If None, progress is not saved.
+        on_part: Called with the results of each part when it finishes.
+
+    Returns:
+        The combined results, and the number of parts that remain.
     """
     plans = first_mishaps(ground, workload, choice)
     whole = SearchPart(f"{ground} {workload}", schedules=1)
@@ -160,7 +178,7 @@ def search(
 
 
 def version() -> str:
-    """Return what differs when any module of Copycat or of the trials does."""
+    """Return a hash of the source code of `copycat` and `copycat_trials`."""
     digest = blake2b(digest_size=6)
     for package in (copycat, copycat_trials):
         for path in sorted(Path(package.__path__[0]).rglob("*.py")):
@@ -169,11 +187,11 @@ def version() -> str:
 
 
 _SEEN: dict[int, int] = {}
-"""The states that a process has met in the present search: see `plan.Play`."""
+"""The states that this process has explored in the current search. See `plan.PlanRunner`."""
 
 
 def _explore(left: int, choice: Choice, end: float, plan: Plan) -> SearchPart | None:
-    """One part of a search, in one of its processes; None when the time is over."""
+    """Explore one part of a search in a worker process. Return None if the deadline has passed."""
     return explore(plan, left, choice, _SEEN if left else None) if monotonic() < end else None
 
 

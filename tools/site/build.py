@@ -1,6 +1,7 @@
-"""Build the site: `python -m tools.site.build [DIRECTORY]`, as `make docs` does. It opens from a folder, too.
+"""Build the documentation site: `python -m tools.site.build [DIRECTORY]`, or `make docs`.
 
-Pages link to files of the repository, such as examples. The site shows these as pages of their own.
+The site also works when it is opened from a local folder. Repository files that the pages link to, such as examples,
+are rendered as additional pages.
 """
 
 import json
@@ -31,7 +32,7 @@ PLACES: Final = {
     "benchmarks/results/README.md": "internals/benchmarks.md",
     "benchmarks/results/others.md": "internals/measurements.md",
 }
-"""Where the site has pages that lie elsewhere; those in docs/ keep their paths."""
+"""The site path of each page that is outside docs/. Pages inside docs/ keep their relative paths."""
 
 WORKER: Final = "iframe-worker.js"
 STYLE: Final = "style.css"
@@ -40,7 +41,7 @@ PALETTE: Final = [
     {"media": "(prefers-color-scheme: light)", "scheme": "default", "toggle": {"icon": "lucide/sun", "name": "Dark"}},
     {"media": "(prefers-color-scheme: dark)", "scheme": "slate", "toggle": {"icon": "lucide/moon", "name": "System"}},
 ]
-"""Light or dark as the reader's system is, unless they choose. Each button names the next."""
+"""The colour schemes. The default follows the reader's system, and each toggle is labelled with the next scheme."""
 
 LINK: Final = re.compile(r"(?<=\]\()(?!https?:|#)([^)#\s]+)(#[^)\s]*)?(?=\))")
 PICTURES: Final = {".png", ".svg"}
@@ -54,23 +55,23 @@ FORWARD: Final = """\
 <script>location.replace("{target}".includes("#") ? "{target}" : "{target}" + location.hash)</script>
 <p>This page has <a href="{target}">moved</a>.</p>
 """
-"""The page at a former address. A page that was only renamed keeps its sections."""
+"""The HTML template of a redirect page. It preserves the URL fragment unless the target has its own fragment."""
 
 
 class Site:
-    """The pages of the site, in the making.
+    """Writes the Markdown pages and the configuration from which Zensical builds the site.
 
     Args:
-        folder: for them, and for the settings of the tool.
+        folder: The build directory, which receives the pages and `mkdocs.yml`.
     """
 
     def __init__(self, folder: Path) -> None:
         self._pages = folder / "pages"
         self._folder = folder
-        self._shown: set[str] = set()  # files of the repository that have a page
+        self._shown: set[str] = set()  # repository files that already have a generated page
 
     def write(self) -> None:
-        """Write everything that the tool needs."""
+        """Write all pages, the static files and the configuration."""
         shutil.rmtree(self._pages, ignore_errors=True)
         for source in sorted([*map(Path, PLACES), *(each.relative_to(ROOT) for each in (ROOT / "docs").rglob("*.md"))]):
             self._write(place_of(source.as_posix()), self._linked(source.as_posix()))
@@ -86,7 +87,7 @@ class Site:
         file.write_text(text, encoding="utf-8")
 
     def _linked(self, source: str) -> str:
-        """The text of a page, whose links lead to where the site has their targets."""
+        """Return the text of a page, with its relative links rewritten to the site's layout."""
         here = place_of(source)
 
         def link(found: re.Match[str]) -> str:
@@ -96,7 +97,7 @@ class Site:
         return LINK.sub(link, (ROOT / source).read_text(encoding="utf-8"))
 
     def _place_for(self, target: str) -> str:
-        """Where the site has this file of the repository, which it is given if it is no page."""
+        """Return the site path of a linked repository file. Copy an image, and generate a page for any other file."""
         path = ROOT / target
         if path.suffix == ".md" and (target in PLACES or target.startswith("docs/")):
             return place_of(target)
@@ -120,7 +121,7 @@ class Site:
         return f"# {target}\n\n{fence}{LANGUAGES.get(path.suffix, '')}\n{path.read_text(encoding='utf-8')}{fence}\n"
 
     def _settings(self) -> dict[str, Any]:
-        """What the tool reads: YAML, of which JSON is a part."""
+        """Return the contents of `mkdocs.yml`. They are written as JSON, which is a subset of YAML."""
         api: Entries = [{name: f"api/{name}.md"} for name in DOCUMENTED]
         decisions: Entries = [f"decisions/{each.name}" for each in sorted((ROOT / "docs/decisions").glob("*.md"))]
         options = {
@@ -141,7 +142,7 @@ class Site:
             "theme": {
                 "name": "material",
                 "features": ["content.code.copy", "navigation.indexes", "navigation.top", "search.highlight"],
-                "font": False,  # nothing is loaded from elsewhere
+                "font": False,  # load no fonts from other sites
                 "palette": PALETTE,
             },
             "extra": {"polyfills": [WORKER]},
@@ -160,22 +161,22 @@ class Site:
 
 
 def place_of(source: str) -> str:
-    """Where the site has a page of the repository."""
+    """Return the site path of a Markdown page, given its path in the repository."""
     return PLACES.get(source, source.removeprefix("docs/"))
 
 
 def api_page(name: str, members: tuple[str, ...]) -> str:
-    """The page of a module.
+    """Return the Markdown source of a module's API page.
 
     Args:
-        members: those that are documented; none: all that it offers.
+        members: The names to document. An empty tuple means all public names of the module.
     """
     chosen = f"    options:\n      members: {json.dumps(members)}\n" if members else ""
     return f"# {name}\n\n::: {name}\n{chosen}"
 
 
 def filled(entries: Entries, more: dict[str, Entries]) -> Entries:
-    """The menu, with what is given by titles in their places."""
+    """Return a copy of the menu in which each section named in `sections` has the entries given there."""
     return [
         each
         if isinstance(each, str)
@@ -188,7 +189,7 @@ def filled(entries: Entries, more: dict[str, Entries]) -> Entries:
 
 
 def forward(site: Path) -> None:
-    """Let the former addresses of pages lead to the new ones."""
+    """Write a redirect page at the old address of each page that has moved."""
     for old, new in MOVED.items():
         page = site / old.replace(".md", ".html")
         page.parent.mkdir(parents=True, exist_ok=True)

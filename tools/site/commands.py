@@ -1,6 +1,6 @@
-"""docs/reference/command-line.md, from what `--help` says: every command with examples, arguments and exit statuses.
+"""Generate docs/reference/command-line.md from each command's `--help`: its examples, arguments and exit statuses.
 
-`make fix` writes the page; a test fails while it is stale.
+`make fix` writes the page, and a test fails if the page is out of date.
 """
 
 import re
@@ -43,7 +43,7 @@ written. A link stays, and the file it leads to is replaced.
 """
 
 COMMON: Final = ("--help", "--config", "--json", "--members", "--resources", "--tls", "--timeout")
-"""Flags of many commands, which the page of settings explains."""
+"""The flags that many commands share. The settings page explains them, so the commands' tables omit them."""
 
 GUIDES: Final = {
     "server": "deploy",
@@ -58,14 +58,17 @@ GUIDES: Final = {
     "replay": "change-a-state-machine",
     **dict.fromkeys(("simulate", "chaos"), "test-under-faults"),
 }
-"""The page that shows a command at work."""
+"""The how-to guide to link for each command."""
 
 LISTED: Final = re.compile(r" *([\w-]+) {2,}(.+)")
 CODE: Final = re.compile(r"`[^`]+`|(?<![\w`-])--[a-z][a-z-]*|\b[a-z]+(?:_[a-z]+)+\b|\b[A-Z]+_[A-Z_]+\b")
 
 
 def prose(text: str) -> str:
-    """A paragraph of a help as Markdown: flags and names as code, a list where words stand in a column."""
+    """Convert a paragraph of help text to Markdown.
+
+    Flags and identifiers become code spans, and lines with two columns become a list.
+    """
     lines = text.splitlines()
     if all(map(LISTED.match, lines[-2:])):
         intro = "\n".join(line for line in lines if not LISTED.match(line))
@@ -77,12 +80,15 @@ def prose(text: str) -> str:
 
 
 def marked(text: str) -> str:
-    """The text with its flags and names as code."""
+    """Put backticks around the flags and identifiers in `text`."""
     return CODE.sub(lambda found: f"`{found[0].strip('`')}`", text)
 
 
 def arguments(command: Subcommand, parser: ArgumentParser) -> Iterator[str]:
-    """A row for each argument. Those of `copycat server` are all settings, and have a table on that page."""
+    """Yield a Markdown table row for each argument of a command.
+
+    `copycat server` gets no rows, because its arguments are all listed on the settings page.
+    """
     for each in parser._actions:
         flag = each.option_strings[-1] if each.option_strings else ""
         if flag not in COMMON and each.help and each.help != SUPPRESS and command.name != "server":
@@ -92,7 +98,7 @@ def arguments(command: Subcommand, parser: ArgumentParser) -> Iterator[str]:
 
 
 def section(command: Subcommand, parser: ArgumentParser) -> str:
-    """What the page says of a command."""
+    """Return the Markdown section for one command."""
     examples, *explained = command.epilog.strip().split("\n\n")
     shown = "\n".join(line.removeprefix("example:").strip() for line in examples.splitlines())
     parts = [f"## copycat {command.name}", f"{prose(command.summary)}.", f"```\n{shown}\n```"]
@@ -106,7 +112,7 @@ def section(command: Subcommand, parser: ArgumentParser) -> str:
 
 
 def page() -> str:
-    """The page as it should be."""
+    """Return the generated Markdown of the page."""
     _, parsers = make_parsers(map(load, NAMES))
     sections = (section(load(name), parsers[name]) for name in NAMES if name not in HIDDEN)
     return "\n\n".join([HEAD.rstrip(), *sections]) + "\n"

@@ -1,7 +1,7 @@
-"""docs/reference/python.md, from the code: every documented name, with the first sentence of its docstring. Those
-that all of 1.x keeps have their arguments and members, too.
+"""Generate docs/reference/python.md, which lists each public name with the first sentence of its docstring.
 
-`make fix` writes the page; a test fails while it is stale.
+Names that are stable throughout 1.x are listed with their parameters and members. `make fix` writes the page, and a
+test fails if the page is out of date.
 """
 
 import dis
@@ -74,7 +74,7 @@ MODULES: Final[dict[str, tuple[str, ...]]] = {
         "GroupModel",
     ),
 }
-"""What is documented, and in which order; nothing: all that the module offers."""
+"""The documented modules in page order, each with its documented names. An empty tuple means all public names."""
 
 RETURNED: Final = {
     "copycat.collections": ("collections.map.MapView", "collections.set.SetView"),
@@ -83,7 +83,7 @@ RETURNED: Final = {
     "copycat": ("raft.protocol.health.Problem",),
     "copycat.resource": ("resource.event_stream.ChangeWatch",),
 }
-"""Classes that calls return, and that programs do not import: by the module in whose section they stand."""
+"""Classes that programs receive as results but do not import, by the module under which they are listed."""
 
 PLUG_INS: Final = {
     "copycat.celery": "Makes `copycat://` known to Celery: [broker, results and schedule](../how-to/use-celery.md).",
@@ -92,20 +92,20 @@ PLUG_INS: Final = {
     "copycat.limits": "Makes `copycat://` known to [limits](../how-to/limit-rates.md).",
     "copycat.mypy": "A plugin for mypy, for the types of state machines.",
 }
-"""Modules that settings name. Their methods are those that the framework asks for."""
+"""Descriptions of the plug-in modules, which a framework loads by name. The framework defines their methods."""
 
 PROVISIONAL: Final = ("copycat.raft", "copycat.io.transport", "copycat.plugins", "copycat.resource", "copycat.testing")
-"""Packages that a minor release may change, as promises.md says."""
+"""The packages whose API may change in a minor release (see promises.md)."""
 
 BUT: Final = {
     "copycat": ("Executor",),
     "copycat.resource": ("command", "query", "ChangeWatch", "Entry", "EventStream", "Guard", "Guards", "Timeout"),
     "copycat.testing": ("StateMachineHarness", "Event"),
 }
-"""Names that are kept in a provisional package, or provisional in another."""
+"""The names whose stability differs from their package's: stable in a provisional package, or the reverse."""
 
 ONLY: Final = {"Serializer": ("register",), "Storage": ()}
-"""The members that programs use, of classes whose others are for servers."""
+"""The only members to list for classes whose other members are meant for servers."""
 
 OLD: Final = {
     "DistributedMap.get_or_default": ("get(key, default)", "0.9"),
@@ -118,19 +118,19 @@ OLD: Final = {
     "ConnectionStrategy.FIBONACCI_BACKOFF": ("EXPONENTIAL_BACKOFF", "0.9"),
     "NettyTransport": ("TcpTransport", "0.9"),
 }
-"""Names that keep working: what to write instead, and since which release."""
+"""Old names that still work, each with its replacement and the release that replaced it."""
 
 COMMON: Final = {"timeout", "guard", "consistency"}
-"""What methods of all resources take."""
+"""The parameters that all resource methods accept, which are omitted from the listed signatures."""
 
 GLUE: Final = "\N{NO-BREAK SPACE}"
-"""Stands for a space within code while lines are broken."""
+"""A placeholder for spaces inside code spans, which prevents line wrapping from splitting the spans."""
 
 MADE: Final = {
     *("CopycatClient", "CopycatReplica", "Storage", "Serializer", "Retry", "open_all"),
     *("Collector", "Console", "Etcd", "EtcdServer", "StateMachineHarness"),
 }
-"""Classes that programs call, but for plain records."""
+"""The classes that programs construct, whose signatures are therefore listed. Plain records are not included."""
 
 NOTES: Final = {
     "copycat.collections": "Each resource has the methods of `Resource`, too.",
@@ -148,11 +148,11 @@ TYPES: Final = {
     "Timeout": "The type of `timeout`.",
     "WHOLE": "The key of operations on a whole resource.",
 }
-"""What names stand for that can have no docstring."""
+"""Descriptions of the type aliases and constants that cannot have a docstring."""
 
 
 def entries(module: str) -> Iterator[tuple[str, Any]]:
-    """The documented names of a module, with what they are."""
+    """Yield the name and object of each documented name in a module."""
     place = import_module(module)
     offered = getattr(place, "__all__", None) or [
         name for name, each in vars(place).items() if isinstance(each, type) and each.__module__ == module
@@ -162,9 +162,9 @@ def entries(module: str) -> Iterator[tuple[str, Any]]:
 
 
 def parts_of(thing: Any) -> list[str]:
-    """The members of an Enum, or the fields of a record."""
+    """Return the member names of an enum or the field names of a record class, and an empty list for anything else."""
     if isinstance(thing, EnumType):
-        return [each.name for each in thing]  # type: ignore[var-annotated]  # of any Enum
+        return [each.name for each in thing]  # type: ignore[var-annotated]  # the member type is unknown
     if not isinstance(thing, type):
         return []
     if issubclass(thing, Struct):
@@ -175,11 +175,11 @@ def parts_of(thing: Any) -> list[str]:
 
 
 def sentence(module: str, name: str, thing: Any) -> str:
-    """The first sentence about it, with the example behind it."""
+    """Return the first sentence of an object's docstring, and the inline example that follows it, if there is one."""
     if name in TYPES:
         return TYPES[name]
     doc = inspect.getdoc(thing) or ""
-    if not callable(thing):  # a constant, whose text stands below it
+    if not callable(thing):  # the docstring of a constant exists only in the source
         source = inspect.getsource(import_module(module))
         doc = "".join(re.findall(rf'^{name}\b.*?\n"""(.*?)"""', source, re.MULTILINE | re.DOTALL)[:1])
     text = " ".join(doc.partition("\n\n")[0].split())
@@ -188,8 +188,10 @@ def sentence(module: str, name: str, thing: Any) -> str:
 
 
 def members_of(kind: type) -> dict[str, Any]:
-    """What an editor offers on an object of the class, of Copycat's own: by name what the class has, or None for an
-    attribute of the object. Without what a documented base has, and the fields of a record."""
+    """Return the public members that Copycat defines on a class, by name.
+
+    An instance attribute has the value None. Members of a base class that is documented separately are excluded.
+    """
     found: dict[str, Any] = {}
     for base in kind.__mro__:
         if base is not kind and base in (Resource, blocking.Resource, Copycat, CopycatError):
@@ -202,7 +204,7 @@ def members_of(kind: type) -> dict[str, Any]:
 
 @cache
 def attributes_of(kind: type) -> list[str]:
-    """Those that the methods of a class set, or its body declares."""
+    """Return the names of the attributes that a class annotates in its body or assigns to `self` in its methods."""
     declared = inspect.get_annotations(kind)
     methods = [each for each in vars(kind).values() if inspect.isfunction(each)]
     stores = [each for method in methods for each in pairwise(dis.get_instructions(method)) if is_store(*each)]
@@ -210,13 +212,16 @@ def attributes_of(kind: type) -> list[str]:
 
 
 def is_store(load: dis.Instruction, store: dis.Instruction) -> bool:
-    """Whether they are `self.name = …`. Later Pythons load two variables at once."""
+    """Return whether two consecutive bytecode instructions perform `self.name = …`.
+
+    In newer Python versions, `load` may load two variables at once.
+    """
     loaded = load.argval[-1] if isinstance(load.argval, tuple) and load.argval else load.argval
     return store.opname == "STORE_ATTR" and loaded == "self"
 
 
 def shown_members(name: str, kind: Any) -> list[str]:
-    """The members of a class as the page has them: methods with their arguments."""
+    """Return the members of a class as the page lists them, with a signature for each method."""
     if not isinstance(kind, type) or isinstance(kind, EnumType):
         return []
     shown = []
@@ -229,7 +234,10 @@ def shown_members(name: str, kind: Any) -> list[str]:
 
 
 def call_of(name: str, function: Callable[..., Any], is_of_resource: bool = False) -> str:
-    """A call with its arguments, but for those that all methods of resources have; `=` behind what may be left out."""
+    """Format a function's signature, with `=` after each optional parameter.
+
+    For a method of a resource, omit the parameters that all such methods accept.
+    """
     stars: dict[int, str] = {inspect.Parameter.VAR_POSITIONAL: "*", inspect.Parameter.VAR_KEYWORD: "**"}
     arguments = [
         f"{stars.get(each.kind, '')}{each.name}{'' if each.default is each.empty else '='}"
@@ -248,13 +256,13 @@ def code(names: Iterable[str]) -> str:
 
 
 def line_of(module: str, name: str, thing: Any, twin: Any) -> str:
-    """What the page says of a name.
+    """Return the Markdown list item for one public name.
 
     Args:
-        twin: the same thing with `await`, if this is without; else None.
+        async_counterpart: For a name in `copycat.blocking`, the asynchronous object with the same name. Otherwise None.
     """
     if is_provisional(module, name):
-        is_marked = module.startswith(PROVISIONAL)  # as a whole
+        is_marked = module.startswith(PROVISIONAL)  # the whole section is already marked as provisional
         return f"- **`{name}`**{'' if is_marked else ' (provisional)'}: {sentence(module, name, thing)}"
     parts = [each for each in parts_of(thing) if f"{name}.{each}" not in OLD]
     members = shown_members(name, thing)
@@ -271,18 +279,18 @@ def line_of(module: str, name: str, thing: Any, twin: Any) -> str:
 
 
 def names_in(module: str) -> Iterator[tuple[str, Any]]:
-    """Everything that has a line in the section of a module."""
+    """Yield the name and object of everything that is listed in a module's section, including result classes."""
     yield from entries(module)
     for path in RETURNED.get(module, ()):
         yield path.rpartition(".")[2], resolve_name(f"copycat.{path}")
 
 
 def section(module: str, known: dict[int, str], awaited: dict[str, Any]) -> str:
-    """The names of a module.
+    """Return the Markdown section for one module, and update the two dicts that all sections share.
 
     Args:
-        known: in which module each thing was before.
-        awaited: what was there, by name.
+        first_module_by_id: The module under which each object was first listed, by the object's `id`.
+        listed_by_name: The objects listed so far. They provide the asynchronous counterparts of blocking names.
     """
     lines = []
     again = dict[str, list[str]]()
@@ -301,8 +309,8 @@ def section(module: str, known: dict[int, str], awaited: dict[str, Any]) -> str:
 
 
 def offered_by(module: str) -> list[str]:
-    """The `__all__` of a plug-in, which is not imported: its framework may want settings."""
-    text = Path(find_spec(module).origin).read_text("utf-8")  # type: ignore[union-attr, arg-type]  # it is there
+    """Read a plug-in's `__all__` from its source. Importing the plug-in could require its framework's settings."""
+    text = Path(find_spec(module).origin).read_text("utf-8")  # type: ignore[union-attr, arg-type]  # the module exists
     found = re.search(r"^__all__ = (\[.*?\])", text, re.MULTILINE | re.DOTALL)
     return literal_eval(found[1]) if found else []
 
@@ -321,7 +329,7 @@ def old_names() -> str:
 
 
 def page() -> str:
-    """The page as it should be."""
+    """Return the generated Markdown of the page."""
     known = dict[int, str]()
     awaited = dict[str, Any]()
     sections = {module: section(module, known, awaited) for module in MODULES}

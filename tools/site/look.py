@@ -1,7 +1,7 @@
-"""Open every page of the built site in Chromium: `python -m tools.site.look [FOLDER]`, after `make docs`.
+"""Check every page of the built site in Chromium. Run `python -m tools.site.look [FOLDER]` after `make docs`.
 
-It reports what is cut off on a phone or a desktop, and links and pictures that lead nowhere. With a folder, it saves a
-screenshot of each page that has a picture there.
+The program reports broken links, broken images, and content that is cut off at phone or desktop width. If FOLDER is
+given, screenshots of the pages that contain images are saved there.
 """
 
 import re
@@ -28,14 +28,14 @@ CUT_OFF: Final = """
     const found = beyond.map(each => each.textContent.trim().slice(0, 60) || each.tagName);
     return edge > arguments[0] + 1 ? ["the page is wider than the screen", ...found] : found;
 """
-"""What reaches beyond the screen, unless it is in something that scrolls, as programs and tables do."""
+"""JavaScript that lists the elements that overflow the screen, except those inside a scrollable container."""
 
 LINKS: Final = "return [...document.querySelectorAll('article a[href]')].map(each => each.href)"
 PICTURES: Final = "return [...document.querySelectorAll('article img')].map(each => [each.src, each.naturalWidth > 0])"
 
 
 def pages() -> list[Path]:
-    """All but those that only lead to a new address."""
+    """Return all HTML pages of the site, except redirect pages and the 404 page."""
     others = {SITE / "404.html", *(SITE / each.replace(".md", ".html") for each in MOVED)}
     return sorted(set(SITE.rglob("*.html")) - others)
 
@@ -46,14 +46,14 @@ def anchors(page: Path) -> frozenset[str]:
 
 
 def is_dead(link: str) -> bool:
-    """Whether a link within the site leads nowhere. Links to other sites are not followed."""
+    """Return whether a link points to a missing page or anchor of the site. External links are not checked."""
     parts = urlsplit(link)
     target = Path(unquote(parts.path))
     return parts.scheme == "file" and not (target.is_file() and unquote(parts.fragment) in anchors(target))
 
 
 def faults(browser: Browser, page: Path, screenshots: Path | None = None) -> Iterator[str]:
-    """What is wrong with a page, at each width."""
+    """Yield a description of each broken link, broken image and overflowing element on a page."""
     browser.open(page.as_uri())
     yield from (f"dead link: {link}" for link in sorted(set(browser.run(LINKS))) if is_dead(link))
     pictures = dict(browser.run(PICTURES))

@@ -1,4 +1,7 @@
-"""The order of the site's menu: that of a user's life. `tests/test_project.py` finds pages that are missing here."""
+"""The site's navigation menu, in the order in which a new user needs the pages.
+
+`tests/test_project.py` fails if a page is missing from the menu.
+"""
 
 from collections.abc import Iterator
 from typing import Final
@@ -53,7 +56,7 @@ MENU: Final[Entries] = [
                     {"Architecture": "architecture.md"},
                     "reference/protocol.md",
                     *_pages("internals", "reliability", "promises", "paper", "benchmarks", "measurements"),
-                    {"Decisions": []},  # filled with those there are
+                    {"Decisions": []},  # filled with a page for each design decision
                 ]
             },
         ]
@@ -70,11 +73,11 @@ MOVED: Final = {
     "resources/read-write-lock.md": "resources/lock.md#read-write-lock",
     "resources/semaphore.md": "resources/lock.md#semaphore",
 }
-"""Former addresses of pages, and where they lead now."""
+"""The new location of each page that has moved, by its old path."""
 
 
 def pages_in(entries: Entries) -> Iterator[str]:
-    """Every page of a menu."""
+    """Yield the path of every page in a menu, including its submenus."""
     for each in entries:
         for inner in [each] if isinstance(each, str) else each.values():
             yield from [inner] if isinstance(inner, str) else pages_in(inner)

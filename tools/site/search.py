@@ -1,6 +1,6 @@
-"""What the search of the site finds: the pages for users in the order of the menu, and after them the API.
+"""Filter and sort the site's search index: user pages come first, in menu order, followed by the API pages.
 
-Of equally good results the search shows that one first which is first in its index.
+The order matters because the search breaks ties between results by their position in the index.
 """
 
 import json
@@ -13,11 +13,11 @@ from tools.site.menu import MENU, pages_in
 LEFT_OUT: Final = re.compile(
     r"architecture|changelog|contents|decisions/|files/|internals/|reference/(protocol|python)\.|api/copycat\.blocking\."
 )
-"""Pages for people who work on Copycat, lists of links, and what another page of the API says already."""
+"""Matches the pages to exclude from the search: contributor pages, lists of links, and duplicates of API pages."""
 
 
 def arrange(site: Path) -> None:
-    """Rewrite the index of a site, which is there twice: for servers, and for a site that is opened from a folder."""
+    """Rewrite both copies of the search index: `search.json` for web servers, and `search.js` for local files."""
     index = json.loads((site / "search.json").read_text(encoding="utf-8"))
     index["items"] = arranged(index["items"])
     text = json.dumps(index, ensure_ascii=False, separators=(",", ":"))
@@ -26,7 +26,10 @@ def arrange(site: Path) -> None:
 
 
 def arranged(items: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """The sections that are found, in their order. Names of the API are whole, so that titles of pages are better."""
+    """Return the searchable sections in menu order.
+
+    An API section gets its fully qualified name as its title, so that matching page titles rank higher.
+    """
     order = {page.replace(".md", ".html"): number for number, page in enumerate(pages_in(MENU))}
     found = [each for each in items if not LEFT_OUT.match(each["location"])]
     for each in found:

@@ -1,6 +1,6 @@
-"""docs/reference/settings.md, from the code: every setting of commands and programs, with its names and its default.
+"""Generate docs/reference/settings.md, which lists each setting with its flag, variable, Python name and default.
 
-`make fix` writes the page; a test fails while it is stale.
+`make fix` writes the page, and a test fails if the page is out of date.
 """
 
 import inspect
@@ -29,7 +29,7 @@ OWNERS: Final[tuple[Callable[..., Any], ...]] = (
     RaftConfig,
     ServerLimits,
 )
-"""What takes settings in Python. One that several take is listed for the first of them."""
+"""The classes and functions that accept settings as arguments. A shared setting is listed under the first of them."""
 
 OTHER_NAMES: Final = {
     "data": "directory",
@@ -38,10 +38,10 @@ OTHER_NAMES: Final = {
     "memory": "level",
     "no_vote": "vote",
 }
-"""What settings of `copycat server` are called in Python, where that differs."""
+"""The Python parameter name for each setting of `copycat server` whose Python name differs."""
 
 PARTS: Final = {"clock", "config", "disk", "limits", "nonces", "random", "storage"}
-"""Arguments that hold others, or that only tests exchange."""
+"""The parameters to omit, because they are containers of other settings or are replaced only by tests."""
 
 UNITS: Final = {"MIB": "MiB", "MS": "ms", "US": "µs", "SECONDS": "s", "TIME": "s"}
 MEBIBYTE: Final = 1 << 20
@@ -59,10 +59,10 @@ arguments only, and two variables: `COPYCAT_TLS`, the file of `tls=`, and `COPYC
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Argument:
-    """An argument in Python.
+    """A setting that is passed as an argument in Python.
 
     Attributes:
-        owner: of what.
+        owner: The name of the class or function that accepts the argument.
     """
 
     name: str
@@ -72,7 +72,7 @@ class Argument:
 
 
 def arguments() -> dict[str, Argument]:
-    """Every keyword argument of the owners, by its name."""
+    """Return the settings that the classes and functions in `CONFIGURABLE_CALLABLES` accept, by parameter name."""
     found = dict[str, Argument]()
     for owner in OWNERS:
         explained = (inspect.getdoc(each) or "" for each in (owner, owner.__init__))
@@ -90,13 +90,13 @@ def arguments() -> dict[str, Argument]:
 
 
 def meaning_in(text: str, name: str) -> str:
-    """What a docstring says of an argument, up to the first pause."""
+    """Return the description of the parameter `name` in a docstring, up to the first full stop or semicolon."""
     found = re.search(rf"(?:^|[\s,]){name}(?:, \w+)*: (.+?)(?=[.;] |\.$|$)", text)
     return found[1].replace("|", "or") if found else ""
 
 
 def shown_default(name: str, value: object) -> str:
-    """A default with its unit, which the name of the argument tells."""
+    """Format a default value with its unit, which is inferred from the parameter's name."""
     if value is None or value is inspect.Parameter.empty or value == "" or value == ():
         return ""
     if isinstance(value, bool):
@@ -126,13 +126,13 @@ def default_of(setting: Setting) -> str:
 
 
 def meaning_of(setting: Setting) -> str:
-    """The first part of the help, without what the column of defaults says."""
+    """Return a setting's help text up to the first semicolon, without its mention of the default value."""
     default = re.escape(str(setting.default))
     return re.sub(rf" \((?:the default|default: (?:\d+[^)]*|{default}))\)", "", setting.help).partition("; ")[0]
 
 
 def server_rows() -> Iterator[str]:
-    """A row for each setting of a member or a client, by name."""
+    """Yield a Markdown table row for each server or client setting, sorted by name."""
     known = arguments()
     rows = dict[str, str]()
     for setting in load("server").settings:
@@ -148,7 +148,7 @@ def server_rows() -> Iterator[str]:
 
 
 def command_rows() -> Iterator[str]:
-    """A row for each setting of the other commands."""
+    """Yield a Markdown table row for each setting of the commands other than `copycat server`."""
     users: dict[tuple[str, str, str], list[str]] = defaultdict(list)
     for name in NAMES:
         if name not in {"server", *HIDDEN}:
@@ -160,7 +160,7 @@ def command_rows() -> Iterator[str]:
 
 
 def page() -> str:
-    """The page as it should be."""
+    """Return the generated Markdown of the page."""
     lines = [
         HEAD,
         "## Servers and programs",

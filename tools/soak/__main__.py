@@ -25,7 +25,7 @@ SCALE_MAX = 1.0  # a larger backlog would not fit into one transaction
 
 
 def parse(arguments: Sequence[str] | None) -> Plan:
-    """Return the plan that the command line asks for."""
+    """Parse the command line, and return the plan for the run."""
     parser = argparse.ArgumentParser(prog="python -m tools.soak", description=__doc__)
     parser.add_argument("--seconds", type=float, default=3600.0, help="duration of the load (3600)")
     parser.add_argument("--scale", type=float, default=1.0, help="1 is 500,000 entries in 3,000 maps (1)")
@@ -39,7 +39,7 @@ def parse(arguments: Sequence[str] | None) -> Plan:
 
 
 def summary(plan: Plan, report: Report) -> Iterator[str]:
-    """Yield the lines that describe a run."""
+    """Yield the lines of the summary that is printed after a run."""
     yield f"{plan.entries:,} entries in {plan.maps + 1:,} maps, {plan.accounts:,} accounts, seed {plan.seed}"
     yield f"{report.seconds:.0f} s in all, {report.cpu_seconds / report.seconds:.2f} cores on average"
     for ingredient in Ingredient:
@@ -56,7 +56,7 @@ def summary(plan: Plan, report: Report) -> Iterator[str]:
 
 
 async def soak(directory: Path, plan: Plan) -> Report:
-    """Run the test. SIGTERM cancels it, as Ctrl-C does."""
+    """Run the soak test. SIGTERM cancels the run, as Ctrl-C does."""
     task = asyncio.current_task()
     if task is not None:
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
@@ -64,7 +64,7 @@ async def soak(directory: Path, plan: Plan) -> Report:
 
 
 def configure_logging(directory: Path) -> None:
-    """Log to a file, and only progress to the terminal: the clients warn of every kill."""
+    """Log everything to a file, and only progress messages to the terminal, because clients warn about every kill."""
     line = "%(asctime)s %(levelname)s %(name)s: %(message)s"
     logging.basicConfig(filename=directory / "clients.log", level=logging.INFO, format=line)
     terminal = logging.StreamHandler()

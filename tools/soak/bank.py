@@ -1,4 +1,4 @@
-"""A user's state machine with a large state, which every member of the soak test loads."""
+"""A user-defined state machine with a large state, which every member of the soak test loads."""
 
 from copycat.resource import StateMachine, command, query
 
@@ -25,7 +25,6 @@ class Bank(StateMachine, name="soak.bank"):
 
     @query
     def count_accounts(self) -> int:
-        """Return the number of accounts."""
         return len(self.accounts)
 
     @query

@@ -1,4 +1,4 @@
-"""The rules that a soak run must keep, and the ingredients without which it proves nothing."""
+"""The invariants of a soak run, and the events that must occur for the run to count as a valid test."""
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
@@ -7,10 +7,10 @@ from enum import StrEnum
 from tools.soak.plan import Plan
 
 ALARMS = (" CRITICAL ", "is not the majority's", "states differ")
-"""Parts of the log lines with which a member reports that it halts, or that states have diverged."""
+"""Substrings of the log lines in which a member reports that it halts, or that replicas have diverged."""
 
 SHARE_REQUIRED = 0.2
-"""The share of the planned repetitions that must succeed. Kills and a busy host cost some of them."""
+"""The fraction of an event's planned repetitions that must succeed. Kills and a busy host make some of them fail."""
 
 
 class SoakError(Exception):
@@ -18,7 +18,7 @@ class SoakError(Exception):
 
 
 class Ingredient(StrEnum):
-    """The events that a run counts. Each must happen."""
+    """The events that a soak run counts. The run fails if any of them occurs too rarely."""
 
     MAP_WRITES = "map writes acknowledged"
     BANK_WRITES = "state machine writes acknowledged"
@@ -41,7 +41,7 @@ class Ingredient(StrEnum):
 
 
 def missing_ingredients(plan: Plan, counts: Mapping[Ingredient, int]) -> dict[Ingredient, int]:
-    """Return the ingredients that happened too seldom for the duration of the run, with the required counts."""
+    """Return the events that occurred too rarely for the duration of the run, each with its required count."""
     intervals: dict[Ingredient, float] = {
         Ingredient.MAP_WRITES: 1,
         Ingredient.BANK_WRITES: 1,
@@ -71,10 +71,11 @@ def check_log(member: str, lines: Iterable[str]) -> None:
 
 
 class Increments:
-    """The bounds on counters that one client increments, one call at a time.
+    """Tracks the lowest and highest possible values of counters that one client increments sequentially.
 
-    A counter is at least the last value that was acknowledged, or a write was lost. It is at most the number of calls
-    that may have been applied, or a write was repeated. A call with an unknown outcome may still be applied later.
+    A counter must be at least the last acknowledged value, or else a write was lost. It must be at most the number of
+    calls that may have been applied, or else a write was applied twice. A call with an unknown outcome may still be
+    applied later.
     """
 
     def __init__(self, name: str) -> None:
@@ -91,13 +92,17 @@ class Increments:
         self._highest[key] -= 1
 
     def acknowledged(self, key: int, value: int) -> None:
-        """Record the value that the last increment returned. Raises SoakError if it is impossible."""
+        """Record the value that the last increment returned.
+
+        Raises:
+            SoakError: If the value is outside the possible range.
+        """
         self._lowest[key] += 1
         self._check(key, value)
         self._lowest[key] = value
 
     def verify(self, values: Mapping[int, int]) -> None:
-        """Raise SoakError unless these can be the values of all counters. A missing counter is 0."""
+        """Raise `SoakError` if any counter's value is outside its possible range. A missing counter counts as 0."""
         for key in sorted({*self._highest, *values}):
             self._check(key, values.get(key, 0))
 
@@ -120,7 +125,7 @@ class FinishedItems:
         self.items: set[int] = set()
 
     def taken(self, item: int) -> None:
-        """Raise SoakError if a worker was given an item that is finished."""
+        """Raise `SoakError` if `item`, which a worker has just taken from the queue, was already finished."""
         if item in self.items:
             raise SoakError(f"queue: item {item} was handed out again after it was finished")
 

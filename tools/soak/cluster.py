@@ -1,4 +1,4 @@
-"""The server processes of a soak run, with TLS and a port for etcd, and a client for that port."""
+"""The server processes of a soak run, which use TLS and serve the etcd API, and a client for that API."""
 
 import asyncio
 import http.client
@@ -31,14 +31,14 @@ ROOT = Path(__file__).parents[2]
 BANK = f"{Bank.__module__}:{Bank.__name__}"
 SPARE = "d"  # the member that replaces another
 
-PATIENCE_SECONDS = 300.0  # for anything that must finish, even on a busy host
+PATIENCE_SECONDS = 300.0  # long enough for any step, even on a busy host
 SESSION_SECONDS = 30.0
 ANSWER_SECONDS = 10.0
 POLL_SECONDS = 0.25
 
 
 class Certificates:
-    """A certificate authority, and the files that it issues into a directory."""
+    """A certificate authority that writes the certificates it issues into a directory."""
 
     def __init__(self, directory: Path) -> None:
         directory.mkdir()
@@ -47,7 +47,7 @@ class Certificates:
         self._contexts: dict[str, ssl.SSLContext] = {}
 
     def file(self, name: str, role: Role = Role.USER) -> str:
-        """Return the PEM file of a user or member. The first call issues it."""
+        """Return the path of a user's or member's PEM file, and issue the certificate if it does not exist yet."""
         file = self._directory / f"{name}.pem"
         if not file.exists():
             write_secret(file, self._authority.issue(role, name, datetime.now(UTC), host=LOOPBACK))
@@ -58,7 +58,7 @@ class Certificates:
         return f"{x509.load_pem_x509_certificates(Path(self.file(user)).read_bytes())[0].serial_number:x}"
 
     def context(self, user: str) -> ssl.SSLContext:
-        """Return the TLS context with which a user calls the port for etcd."""
+        """Return the TLS context with which a user connects to the etcd API."""
         if user not in self._contexts:
             context = ssl.create_default_context(cafile=self.file(user))
             context.load_cert_chain(self.file(user))
@@ -67,11 +67,10 @@ class Certificates:
 
 
 class SoakCluster(ChaosServers):
-    """The servers of a chaos run, without proxies: those would cost more CPU time than the load.
-
-    Attributes: peak_mib: The peak resident memory of each member, over all its processes. Empty without /proc.
+    """The servers of a soak run. Unlike in a chaos run, there are no proxies, which would use more CPU than the load.
 
     Attributes:
+        peak_mib: The peak resident memory of each member, across restarts. It is empty if there is no /proc.
         snapshots: The number of snapshots that each member has logged.
     """
 
@@ -113,17 +112,25 @@ class SoakCluster(ChaosServers):
         return await ask_all(list(self.members.values()), self._answer_s, self.certificates.file("admin"))
 
     async def add_spare(self) -> None:
-        """Start a new member, which asks to join."""
+        """Start the spare member, which requests to join the cluster."""
         self.members[SPARE] = self._spare
         await self.bring_up([SPARE])
 
     def crash(self, names: list[str]) -> None:
-        """Kill members with SIGKILL. Raises SoakError if a member had failed before, which the kill would hide."""
+        """Kill members with SIGKILL.
+
+        Raises:
+            SoakError: If a member has already failed. This is checked first, because the kill would hide the failure.
+        """
         self.inspect()
         self.take_down(names)
 
     def inspect(self) -> None:
-        """Record memory and snapshots. Raises SoakError if a member has exited, halted or reported divergence."""
+        """Record each member's memory use and snapshot count, and check that no member has failed.
+
+        Raises:
+            SoakError: If a member has exited, has halted, or has reported that replicas diverged.
+        """
         for name in self.started:
             self._measure_memory(name)
         for name in self.members:
@@ -153,7 +160,7 @@ class SoakCluster(ChaosServers):
         return complete.decode(errors="replace").splitlines()
 
     async def wait_until_ready(self) -> str:
-        """Wait until all members vote, follow one leader and serve clients; return the leader."""
+        """Wait until all members are voters, agree on the leader and serve clients. Return the leader's name."""
         while True:
             statuses = (await self.statuses()).values()
             ready = {each["id"]: each["leader"] for each in statuses if _is_ready(each)}
@@ -163,7 +170,7 @@ class SoakCluster(ChaosServers):
             await asyncio.sleep(POLL_SECONDS)
 
     def client_options(self, user: str) -> dict[str, Any]:
-        """Return the options of a user's client. Its addresses include the member that joins later."""
+        """Return the options for a user's client. The addresses include the spare member that joins later."""
         return {"members": self._all_addresses, "tls": self.certificates.file(user), "session_timeout": SESSION_SECONDS}
 
     def client(self, user: str, *, member: Member | None = None, timeout: float | None = CALL_SECONDS) -> Copycat:
@@ -172,10 +179,11 @@ class SoakCluster(ChaosServers):
         return CopycatClient(**options, discover=False, timeout=timeout)
 
     async def call_etcd(self, member: str, user: str, call: str, request: dict[str, Any]) -> tuple[int, dict[str, Any]]:
-        """Send a request to a member's JSON API for etcd.
+        """Send a request to a member's etcd JSON API.
 
         Returns:
-            The HTTP status and the response. The status is 0 if no response arrived, and only 200 has a response.
+            The HTTP status and the decoded body. The status is 0 if no response arrived. The body is empty unless the
+            status is 200.
         """
         context = self.certificates.context(user)
         return await asyncio.to_thread(_post, self._etcd_ports[member], context, f"/v3/{call}", request)

@@ -1,4 +1,4 @@
-"""The clients of a soak run: they fill the cluster, keep it busy, and check every answer."""
+"""The clients of a soak run, which fill the cluster, apply load to it, and check every result."""
 
 import asyncio
 from base64 import b64decode, b64encode
@@ -46,14 +46,14 @@ GUEST = "guest"  # has a valid certificate, and rights only elsewhere
 
 FILL_BATCH = 5_000  # entries in one transaction
 COUNTERS = 1_000  # keys of the map and of etcd that are incremented
-FRESH_ITEMS = 30  # behind each backlog
+FRESH_ITEMS = 30  # items without a TTL that follow each expiring backlog
 TTL_SECONDS = 2.0
 BALLAST_BYTES = 100_000
 SMALL_QUOTA_BYTES = 50_000
 
 
 def value_of(key: int) -> str:
-    """Return the value with which the cluster is filled at a key."""
+    """Return the value that is stored under `key` when the cluster is filled."""
     return f"{key:040d}"
 
 
@@ -66,14 +66,13 @@ ALL_ETCD_COUNTERS = {"key": etcd_key("counter/"), "range_end": etcd_key("counter
 
 
 class Load:
-    """The clients, and their record of what the cluster has acknowledged.
+    """The clients of a soak run, and their record of the writes that the cluster has acknowledged.
 
-    Call `prepare` first. Then repeat the steps, each in a task of its own, and finally call `verify`.
-
-    Attributes: counts: How often each ingredient has happened.
+    Call `prepare` first. Then repeat each step method in its own task, and finally call `verify`.
 
     Attributes:
-        tolerated: The number of transient errors, by type.
+        counts: The number of times that each required event has occurred.
+        transient_errors: The number of transient errors, by type.
     """
 
     def __init__(self, cluster: SoakCluster, plan: Plan) -> None:
@@ -91,7 +90,7 @@ class Load:
         self._next_limited_key = 0
 
     async def close(self) -> None:
-        """Close the clients."""
+        """Close all clients."""
         await asyncio.gather(*(client.close() for client in self._clients))
 
     @contextmanager
@@ -189,7 +188,7 @@ class Load:
         self.counts[Ingredient.BANK_WRITES] += 1
 
     async def increment_etcd(self) -> None:
-        """Put a key through any member's port for etcd. The version of a key counts its puts."""
+        """Put a key through a random member's etcd API. The key's version serves as the counter."""
         key = self._random.randrange(COUNTERS)
         member = self._random.choice(list(self._cluster.members))
         self._etcd_increments.sent(key)
@@ -202,7 +201,10 @@ class Load:
             self.tolerated[f"etcd status {status}" if status else "etcd without a response"] += 1
 
     async def grow_log(self) -> None:
-        """Overwrite a large value, so that followers take snapshots, too. A backup causes one only on the leader."""
+        """Overwrite a large value to grow the log, so that followers take snapshots.
+
+        Backups alone would cause snapshots only on the leader.
+        """
         await self._ballast.put(0, self._random.randbytes(BALLAST_BYTES))
 
     async def exceed_quota(self) -> None:
@@ -220,7 +222,7 @@ class Load:
             await self._limited_map.clear()
 
     async def back_up(self, file: Path) -> None:
-        """Take a backup while the leader counts the bytes of the quotas: both scan the state incrementally."""
+        """Take a backup while the leader computes quota usage, because both scan the state incrementally."""
 
         async def read_quotas() -> None:
             with self.tolerating():
@@ -237,17 +239,17 @@ class Load:
             self.counts[Ingredient.BACKUPS] += 1
 
     async def final_backup(self, file: Path) -> None:
-        """Take a backup, however many attempts that needs."""
+        """Take a backup, and retry until it succeeds."""
         await self.retry(partial(self._admin.backup, file, force=True))
 
     async def probe_access(self, member: str) -> None:
-        """Call both ports of a member, if it runs, as users who must be refused."""
+        """If a member is running, check that its native API and its etcd API both refuse unauthorized users."""
         if self._cluster.is_up(member):
             for user in (REVOKED, GUEST):
                 self.counts.update(await probe(self._cluster, member, user))
 
     async def expire_map(self) -> None:
-        """Let many entries of a map expire at one moment, and check that only the entry without a TTL stays."""
+        """Make many map entries expire at the same time, and check that only the entry without a TTL remains."""
 
         async def put_all(transaction: Transaction) -> None:
             view = transaction.use(self._expiring)
@@ -263,9 +265,9 @@ class Load:
         self.counts[Ingredient.MAP_EXPIRIES] += 1
 
     async def expire_queue(self, backup: Path) -> None:
-        """Let a backlog expire at one moment, while a worker takes the fresh items behind it.
+        """Make a backlog of queue items expire at the same time, while a worker takes the fresh items that follow it.
 
-        A backup makes the leader take a snapshot while it removes the backlog.
+        A concurrent backup forces the leader to take a snapshot while it removes the backlog.
         """
         fresh = range(self._next_item, self._next_item + FRESH_ITEMS)
         self._next_item = fresh.stop
@@ -315,7 +317,7 @@ class Load:
     # -- after the run -----------------------------------------------------------------------------------------------
 
     async def verify(self, cluster: SoakCluster) -> None:
-        """Raise SoakError unless a cluster holds what was acknowledged, and still refuses unauthorized users."""
+        """Raise `SoakError` unless `cluster` contains all acknowledged writes and still refuses unauthorized users."""
         async with await self._connect(cluster, APP) as client:
             for path, keys in self._filled_maps():
                 entries = await self.retry(partial(_read_map, client, path))
@@ -341,13 +343,14 @@ class Load:
 
 
 async def probe(cluster: SoakCluster, member: str, user: str) -> list[Ingredient]:
-    """Try to read through both ports of a member as a user who must be refused.
+    """Try to read through a member's native API and its etcd API as a user who must be refused.
 
     Returns:
-        An ingredient for each explicit refusal. An unavailable member admits nobody, but refuses nobody either.
+        An event for each explicit refusal. An unavailable member neither admits nor refuses the user, so it yields
+        none.
 
     Raises:
-        SoakError: The read succeeded.
+        SoakError: If a read succeeded.
     """
     refusals = []
     status, _ = await cluster.call_etcd(member, user, "kv/range", {"key": etcd_key("counter/0")})
@@ -376,7 +379,7 @@ async def _read_as(cluster: SoakCluster, member: str, user: str) -> None:
 
 
 async def _read_etcd(cluster: SoakCluster, user: str) -> dict[int, int]:
-    """Return the version of each counter in etcd, as soon as a member answers."""
+    """Return the version of each etcd counter key, and retry until some member responds."""
     while True:
         for member in cluster.started:
             status, response = await cluster.call_etcd(member, user, "kv/range", ALL_ETCD_COUNTERS)

@@ -5,13 +5,14 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The parameters of a run. Intervals are in seconds; a short run shortens them so that everything still happens.
+    """The parameters of a soak run.
 
-    Attributes: seconds: The duration of the load, without the time to fill the cluster and to verify it.
+    Intervals are in seconds. A short run uses shorter intervals, so that every event still occurs.
 
     Attributes:
-        scale: The factor for all sizes; 1 is 500,000 entries in 3,000 maps.
-        seed: Chooses the keys, and the followers to kill. Timing still differs between runs.
+        seconds: The duration of the load, excluding the time to fill the cluster and to verify it.
+        scale: The factor for all sizes. 1 means 500,000 entries in 3,000 maps.
+        seed: The seed for choosing keys and the followers to kill. Timing still differs between runs.
     """
 
     seconds: float
@@ -44,7 +45,10 @@ class Plan:
 
     @property
     def election_timeout_ms(self) -> int:
-        """A large transaction blocks the event loop of a busy host for longer than the default timeout."""
+        """The election timeout, which grows with the scale.
+
+        On a busy host, a large transaction blocks the event loop for longer than the default timeout.
+        """
         return max(500, self._scaled(2_000))
 
     @property
@@ -69,7 +73,7 @@ class Plan:
 
     @property
     def workload_pace(self) -> float:
-        """The average time between two calls of one kind by a client of the chaos workload."""
+        """The average number of seconds between two calls of the same type by a client of the chaos workload."""
         return self._interval(60, 0.2, 2.0)
 
     def _interval(self, repetitions: int, shortest: float, longest: float) -> float:

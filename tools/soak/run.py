@@ -1,4 +1,4 @@
-"""The sequence of a soak run: fill a cluster, apply load and kills, then verify the cluster and its last backup."""
+"""The phases of a soak run: fill a cluster, apply load and kill members, then verify the cluster and its backup."""
 
 import asyncio
 import logging
@@ -31,7 +31,7 @@ from tools.soak.plan import Plan
 _log = logging.getLogger(__name__)
 
 WORKS = ("map", "value", "lock", "ledger", "topic")
-"""The parts of the chaos workload that run, too. Their histories are checked for linearizability and event order."""
+"""The chaos workloads that run alongside the load. Their histories are checked for linearizability and event order."""
 
 PROGRESS_SECONDS = 60.0
 KILLS = (Ingredient.FOLLOWER_KILLS, Ingredient.CLUSTER_KILLS, Ingredient.LEADER_KILLS)
@@ -51,7 +51,7 @@ class Report:
 
 
 class Soak:
-    """One run in an empty directory, which receives the members' data and logs."""
+    """One run of the soak test. The members' data and logs are written to `directory`, which must be empty."""
 
     def __init__(self, directory: Path, plan: Plan) -> None:
         self._directory = directory
@@ -72,7 +72,7 @@ class Soak:
         self._follower_snapshots: dict[str, int] = {}
 
     async def run(self) -> Report:
-        """Run to the end or to the first failure. No process is left when this returns or is cancelled."""
+        """Run until the end or the first failure. All server processes are stopped on return and on cancellation."""
         report = self._report
         began = self._clock.monotonic()
         cpu_before = _cpu_seconds()
@@ -168,7 +168,8 @@ class Soak:
             group.create_task(self._repeat("a progress line", PROGRESS_SECONDS, self._log_progress))
             group.create_task(self._replace_member())
             await asyncio.sleep(plan.seconds)
-            # On a busy host a short run may need more time for its ingredients. What is still missing fails it later.
+            # On a busy host, a short run may need extra time for its required events. Any event that is still missing
+            # afterwards fails the run.
             self._is_overtime = True
             with suppress(TimeoutError):
                 async with asyncio.timeout(PATIENCE_SECONDS):
@@ -177,7 +178,7 @@ class Soak:
             self._stopping.set()
 
     async def _repeat(self, what: str, interval: float, step: Callable[[], Awaitable[None]]) -> None:
-        """Start a step once per interval, or as soon as the previous one has ended, until the load stops."""
+        """Run `step` about once per `interval` until the load stops. Runs of the same step never overlap."""
         pause = self._random.uniform(0, interval)
         while not await self._stops_within(pause):
             began = self._clock.monotonic()
@@ -192,7 +193,10 @@ class Soak:
         return self._stopping.is_set()
 
     async def _expire_queue(self) -> None:
-        """Restart the leader from the snapshot that it took during a mass expiry; the next state check compares it."""
+        """Run a mass expiry of the queue, and then restart the leader from the snapshot that it took meanwhile.
+
+        The next state check compares the restored state with the other members' states.
+        """
         async with self._fault_lock:
             if self._is_due(Ingredient.QUEUE_EXPIRIES):
                 await self._load.expire_queue(self._directory / "expiry.backup")
@@ -236,7 +240,8 @@ class Soak:
             await asyncio.sleep(POLL_SECONDS)
         if workload.ground.problems:
             raise SoakError("; ".join(workload.ground.problems))
-        # The last entry must be written exactly once, so this client waits for its answers instead of retrying.
+        # The last entry must be written exactly once, so this client waits for results without a timeout, instead of
+        # retrying.
         async with self._cluster.client(APP, timeout=None) as client:
             await workload.say_last(client)
             while not workload.is_settled():
@@ -252,7 +257,7 @@ class Soak:
                 await self._kill(kind)
 
     def _is_due(self, fault: Ingredient) -> bool:
-        """Return whether to inject a fault now. After the planned duration, only missing ones are injected."""
+        """Return whether to inject a fault now. After the planned duration, only faults that are still required are."""
         if self._stopping.is_set():
             return False
         return not self._is_overtime or fault in missing_ingredients(self._plan, self._counts)
@@ -381,7 +386,7 @@ async def _deadline(what: str, seconds: float = PATIENCE_SECONDS) -> AsyncIterat
 
 
 def _describe(error: BaseException) -> Iterator[str]:
-    """Yield a line for each error in a group. Unexpected errors are also logged with their tracebacks."""
+    """Yield a line for each error in an exception group, and log the tracebacks of unexpected errors."""
     if isinstance(error, BaseExceptionGroup):
         for each in error.exceptions:
             yield from _describe(each)
@@ -393,5 +398,5 @@ def _describe(error: BaseException) -> Iterator[str]:
 
 
 def _cpu_seconds() -> float:
-    """Return the CPU time of this process and of the child processes that have ended."""
+    """Return the CPU time of this process and of its child processes that have exited."""
     return sum(os.times()[:4])
