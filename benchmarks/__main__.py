@@ -87,32 +87,34 @@ def make_parser() -> ArgumentParser:
     names = "\n".join(f"  {benchmark.name:12} {benchmark.question}" for benchmark in BENCHMARKS)
     parser = ArgumentParser(
         prog="python -m benchmarks",
-        description="Measures Copycat on this machine. Each benchmark leaves NAME.json and NAME.svg.",
-        epilog=f"benchmarks:\n{names}\n  {PAGE_NAME:12} Write the pages of what benchmarks/results has.",
+        description="Measures Copycat on this machine. Each benchmark writes NAME.json and NAME.svg.",
+        epilog=f"benchmarks:\n{names}\n  {PAGE_NAME:12} Regenerate the result pages from benchmarks/results.",
         formatter_class=RawDescriptionHelpFormatter,
     )
     known = [*(benchmark.name for benchmark in BENCHMARKS), PAGE_NAME]
-    parser.add_argument("names", nargs="*", metavar="NAME", help=f"which to run ({' '.join(USUAL)}); see below")
-    parser.add_argument("--rounds", type=positive_integer, default=3, help="medians are over so many rounds (3)")
-    parser.add_argument("--seconds", type=positive_number, default=3.0, help="length of each measurement (3)")
+    parser.add_argument("names", nargs="*", metavar="NAME", help=f"benchmarks to run ({' '.join(USUAL)}); see below")
+    parser.add_argument("--rounds", type=positive_integer, default=3, help="the number of rounds for each median (3)")
+    parser.add_argument("--seconds", type=positive_number, default=3.0, help="the duration of each measurement (3)")
     parser.add_argument(
         "--patience",
         type=positive_number,
         default=0.0,
         metavar="S",
-        help="wait for a quiet machine, so long in all (0)",
+        help="the total seconds to wait for the machine to be idle (0)",
     )
-    parser.add_argument("--only", default="", metavar="TEXT", help="only cases with this in their names")
-    parser.add_argument("--out", type=Path, default=OUT, metavar="DIR", help="where results go (build/benchmarks)")
-    parser.add_argument("--data", type=Path, metavar="DIR", help="where servers keep their data: the disk measured")
+    parser.add_argument("--only", default="", metavar="TEXT", help="run only cases whose names contain TEXT")
+    parser.add_argument(
+        "--out", type=Path, default=OUT, metavar="DIR", help="the directory for results (build/benchmarks)"
+    )
+    parser.add_argument("--data", type=Path, metavar="DIR", help="the servers' data directory, on the disk to measure")
     parser.add_argument(
         "--ceiling",
         type=shlex.split,
         default=(str(ROOT / CEILING),),
         metavar="PATH",
-        help=f"a program to compare writes with ({CEILING}), see benchmarks/yardstick.py; '': none",
+        help=f"the baseline program for writes ({CEILING}), or '' for none; see benchmarks/yardstick.py",
     )
-    parser.add_argument("--tiny", action="store_true", help="sizes that only show that it runs")
+    parser.add_argument("--tiny", action="store_true", help="use tiny sizes, only to check that the benchmark runs")
     parser.set_defaults(known=known)
     return parser
 

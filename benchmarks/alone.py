@@ -85,7 +85,7 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
 
 BENCHMARK = Benchmark(
     name="alone",
-    question=f"How soon a command that comes alone is answered; awake: by servers with --awake {AWAKE_US}.",
+    question=f'The latency of one request at a time. "awake" means that the servers run with --awake {AWAKE_US}.',
     columns=LOAD_COLUMNS,
     picture=Picture(MEDIAN_MS),
     prepare=prepare,

@@ -36,7 +36,7 @@ class Options:
     Attributes:
         directory: The directory for the servers' data. It determines which disk is measured.
         seconds: The duration of each measurement.
-        patience: The total number of seconds to wait for the machine to become idle before measurements.
+        idle_wait_seconds: The total number of seconds to wait for the machine to become idle before measurements.
         ceiling: The baseline program and its first arguments (see `yardstick`). If empty, no baseline is measured.
         only: Measure only the cases whose names contain this text.
         tiny: Use tiny sizes, which only show that the benchmark runs.

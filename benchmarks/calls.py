@@ -137,7 +137,9 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
 
 BENCHMARK = Benchmark(
     name="calls",
-    question="How long one blocking call takes in a shared directory, and on Redis that flushes each write, too.",
+    question=(
+        "The latency of a blocking call in a shared directory, and on a Redis server that also syncs each write."
+    ),
     columns=(MEDIAN_US, EACH_US, PER_SECOND, CPU),
     picture=Picture(MEDIAN_US),
     prepare=prepare,

@@ -347,13 +347,15 @@ async def compare(options: Namespace, directory: str) -> dict[str, Any]:
 
 def main() -> None:
     """Run the measurement, or run one of its server or client processes if `--role` is given."""
-    parser = ArgumentParser(description="The least that a replicated write costs in Python.")
-    parser.add_argument("in_flight", type=int, help="how many writes each client has under way")
+    parser = ArgumentParser(description="Measure the lowest possible cost of a replicated write in Python.")
+    parser.add_argument("in_flight", type=int, help="writes in flight per client")
     parser.add_argument("seconds", type=float, help="how long to measure")
     parser.add_argument("value_bytes", type=int, help="the size of a value")
     parser.add_argument("--clients", type=int, default=1, help="client processes (1)")
-    parser.add_argument("--flush", choices=("thread", "inline"), default="thread", help="where it syncs (thread)")
-    parser.add_argument("--dir", help="where logs go (a temporary directory)")
+    parser.add_argument(
+        "--flush", choices=("thread", "inline"), default="thread", help="where the leader syncs (thread)"
+    )
+    parser.add_argument("--dir", help="the directory for logs (a temporary directory)")
     parser.add_argument("--role", help=SUPPRESS)
     parser.add_argument("--ports", type=lambda text: [*map(int, text.split(","))], help=SUPPRESS)
     options = parser.parse_args()

@@ -80,7 +80,7 @@ class Servers:
         clients = [await spawn_client(replace(job, client=number)) for number, job in enumerate(jobs)]
         found = await measure_each(clients, self.process_ids, begin)
         if await self.leader() != leader:
-            raise BenchmarkError("the leader changed while it was measured; run it again on a quieter machine")
+            raise BenchmarkError("the leader changed during the measurement; run it again on a less busy machine")
         return found
 
 

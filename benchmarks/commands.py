@@ -51,7 +51,7 @@ def put(options: Options, servers: Servers, clients: int, in_flight: int, value_
 
 BENCHMARK = Benchmark(
     name="commands",
-    question="How many puts, by client processes × puts in flight of each; how long one takes, and what it costs.",
+    question="The throughput, latency and CPU cost of puts, by client processes × puts in flight per process.",
     columns=LOAD_COLUMNS,
     picture=Picture(PER_SECOND),
     prepare=prepare,

@@ -188,7 +188,7 @@ def time_of(act: Callable[[], object], repeated: int) -> float:
 
 BENCHMARK = Benchmark(
     name="crowds",
-    question="What an operation costs where it is applied, while so many others wait, lie there, or watch.",
+    question="The CPU time to apply an operation, by the number of other waiters, items or watchers.",
     columns=(CPU_US,),
     picture=Picture(CPU_US, "lines"),
     prepare=prepare,

@@ -176,7 +176,7 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
 
 BENCHMARK = Benchmark(
     name="frameworks",
-    question="What Celery, Django's cache and rate limits do in a second on Copycat and on Redis, in one run.",
+    question="The throughput of Celery, Django's cache and rate limits on Copycat and on Redis, in one run.",
     columns=(PER_SECOND,),
     picture=Picture(PER_SECOND),
     prepare=prepare,

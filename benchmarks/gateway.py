@@ -99,7 +99,7 @@ def leader_of(addresses: Mapping[str, str]) -> str:
         status = ask(address, "maintenance/status")
         if status.get("leader") == status["header"]["member_id"]:
             return name
-    raise BenchmarkError("no member says that it leads; run it again on a quieter machine")
+    raise BenchmarkError("no member reports that it is the leader; run it again on a less busy machine")
 
 
 async def answered(addresses: Iterable[str]) -> dict[str, Any] | None:
@@ -122,7 +122,7 @@ def ask(address: str, path: str) -> dict[str, Any]:
 
 BENCHMARK = Benchmark(
     name="gateway",
-    question="etcd's calls, as JSON and by gRPC, answered by Copycat and by etcd.",
+    question="The etcd API over JSON and gRPC, served by Copycat and by etcd.",
     columns=LOAD_COLUMNS,
     picture=Picture(PER_SECOND),
     prepare=prepare,

@@ -177,7 +177,7 @@ def size_of(directory: Path) -> int:
 
 BENCHMARK = Benchmark(
     name="life",
-    question=f"What many puts leave behind, {IN_FLIGHT} in flight, and what snapshots and laggards cost the others.",
+    question=f"Disk and memory after many puts, {IN_FLIGHT} in flight, and the cost of snapshots and catch-up.",
     columns=(PER_SECOND, P99_WITH, P99_WITHOUT, DISK, BOUND, MEMORY, START, CATCH_UP),
     picture=Picture(PER_SECOND),
     prepare=prepare,

@@ -108,7 +108,7 @@ async def killed_holder(servers: Servers, session_seconds: float) -> Figures:
 
 BENCHMARK = Benchmark(
     name="locks",
-    question="How long a lock takes: one that nobody else wants, from holder to holder, and after a holder's death.",
+    question="The latency of a lock: uncontended, from holder to waiter, and after the holder is killed.",
     columns=LOAD_COLUMNS,
     picture=Picture(MEDIAN_MS),
     prepare=prepare,

@@ -85,7 +85,7 @@ def time_with_pyperf(module: str, timers: Mapping[str, Timer]) -> None:
             command += ["--case", given.case]
 
     runner = pyperf.Runner(program_args=("-m", module), add_cmdline_args=pass_on)
-    runner.argparser.add_argument("--case", help="only this one")
+    runner.argparser.add_argument("--case", help="time only this case")
     given = runner.parse_args()
     for name, timer in timers.items():
         if given.case in (None, name):

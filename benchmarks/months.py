@@ -275,11 +275,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
     The status is 0 if no metric has grown, 1 if a metric has grown or a call failed, and 2 for wrong usage.
     """
     parser = ArgumentParser(prog="python -m benchmarks.months", description=__doc__)
-    parser.add_argument("--share", type=positive_number, default=1.0, help="of all orders, backups and restarts (1)")
-    parser.add_argument("--out", type=Path, default=Path("build/benchmarks"), help="where months.svg goes")
+    parser.add_argument(
+        "--share", type=positive_number, default=1.0, help="the fraction of the full workload to run (1)"
+    )
+    parser.add_argument("--out", type=Path, default=Path("build/benchmarks"), help="the directory for months.svg")
     given = parser.parse_args(arguments)
     if not Path("/proc/self/fd").is_dir():
-        parser.error("this system does not tell what a process takes: run it on Linux")
+        parser.error("this benchmark needs /proc to measure processes: run it on Linux")
     orders = max(1, round(given.share * ORDERS / AT_ONCE)) * AT_ONCE
     given.out.mkdir(parents=True, exist_ok=True)
     logging.getLogger("copycat.resource.subscription").setLevel(logging.ERROR)  # it logs a warning for each deleted map

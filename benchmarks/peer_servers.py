@@ -152,7 +152,9 @@ async def wait_for(addresses: Sequence[str], processes: Sequence[subprocess.Pope
                 ended = [number for number, process in enumerate(processes) if process.poll() is not None]
                 if ended or time.monotonic() - began > PATIENCE_S:
                     log = (directory / f"{(ended or [0])[0]}.log").read_bytes()[-1000:].decode(errors="replace")
-                    raise BenchmarkError(f"{address} does not take connections; a log ends with:\n{log}") from None
+                    raise BenchmarkError(
+                        f"{address} does not accept connections; a server log ends with:\n{log}"
+                    ) from None
                 await asyncio.sleep(POLL_S)
 
 

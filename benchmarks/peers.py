@@ -121,7 +121,7 @@ async def lead(processes: list[asyncio.subprocess.Process]) -> Figures:
     """
     roles = [await hear(process) for process in processes]
     if sorted(roles) != sorted([LEADER, *[FOLLOWER] * (MEMBERS - 1)]):
-        raise BenchmarkError(f"PySyncObj has not one leader: its members said {roles}")
+        raise BenchmarkError(f"PySyncObj does not have exactly one leader: its members reported {roles}")
     at = roles.index(LEADER)
     tell(processes[at], WORK)
     others = {str(number): process.pid for number, process in enumerate(processes) if number != at}

@@ -54,7 +54,7 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
 
 BENCHMARK = Benchmark(
     name="quotas",
-    question="What others notice of a team that writes as fast as it may, with a quota and without.",
+    question="The effect on other clients of a team that writes as fast as it can, with and without a quota.",
     columns=LOAD_COLUMNS,
     picture=Picture(PER_SECOND),
     prepare=prepare,

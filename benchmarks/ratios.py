@@ -109,7 +109,7 @@ def on(job: BenchJob, address: str) -> BenchJob:
 
 BENCHMARK = Benchmark(
     name="ratios",
-    question="How paths compare, in ratios taken within each round; and with the least that a write costs.",
+    question="Request paths compared with each other and with the ceiling, as ratios within each round.",
     columns=LOAD_COLUMNS,
     picture=Picture(PER_SECOND),
     prepare=prepare,

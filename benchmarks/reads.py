@@ -60,8 +60,8 @@ def get(options: Options, servers: Servers, level: str, via: str, in_flight: int
 BENCHMARK = Benchmark(
     name="reads",
     question=(
-        "How many gets at each consistency level, one at a time and pipelined; while writing: beside a process that "
-        f"keeps {WRITES_IN_FLIGHT} puts in flight."
+        'The throughput of gets at each consistency level, one at a time and pipelined. "while writing" means that '
+        f"another process keeps {WRITES_IN_FLIGHT} puts in flight."
     ),
     columns=(*LOAD_COLUMNS, WRITES),
     picture=Picture(PER_SECOND),

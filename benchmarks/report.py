@@ -14,20 +14,20 @@ from copycat.cli.text import figure, markdown_table
 Report = Mapping[str, Any]
 
 BUSY = (
-    "**The machine was busy with something else meanwhile**: what takes turns on a CPU takes longer than it needs, "
-    "throughput most of all. Ratios within the table say more than its figures."
+    "**The machine was busy with other work during this run.** Competition for CPUs makes the results worse, "
+    "especially throughput. Ratios within the table are more reliable than its absolute figures."
 )
 
 PAGE_HEAD = """\
 # Benchmarks
 
-What `make bench` has measured; see [how to measure](../../docs/reference/performance.md#measure-your-own). Compare
-figures within a table, not between tables or machines. *Ceiling* is [the least](../ceiling.py) that a replicated write
-costs in Python, without elections, sessions and snapshots.
+The results of `make bench`; see [how to measure](../../docs/reference/performance.md#measure-your-own). Compare
+figures within a table, not between tables or machines. *Ceiling* is a [minimal baseline](../ceiling.py): the lowest
+cost of a replicated write in Python, without elections, sessions or snapshots.
 """
 
 NOTHING_KEPT = """
-No results are kept of this version. On a machine that does nothing else, these two put yours here:
+There are no results for this version. To add yours, run these two commands on an otherwise idle machine:
 
 ```
 make bench ARGS="commands reads peers --patience 600 --out benchmarks/results"

@@ -90,8 +90,8 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
 BENCHMARK = Benchmark(
     name="resources",
     question=(
-        "What a command of one's own costs, by how it is written: as a method, a class or a number. In memory, one at "
-        f"a time and {IN_FLIGHT} in flight; CPU of the program with its replica."
+        "The cost of a user-defined command that is declared as a method, a class or a number, in memory, one at a "
+        f"time and {IN_FLIGHT} in flight. The CPU time includes the embedded replica."
     ),
     columns=(PER_SECOND, CPU_US, MEDIAN_MS),
     picture=Picture(PER_SECOND),

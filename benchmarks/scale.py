@@ -77,7 +77,7 @@ def case(growing: Growing, respect: str, size: int) -> Case:
 
 BENCHMARK = Benchmark(
     name="scale",
-    question=f"What a put of 100 B costs, {IN_FLIGHT:,} in flight, as keys, idle sessions, or resources become many.",
+    question=(f"The cost of a 100 B put, {IN_FLIGHT:,} in flight, by the number of keys, idle sessions or resources."),
     columns=(PER_SECOND, MEDIAN_MS, P99_MS, CPU_LEADER, CPU_FOLLOWER, CPU_CLIENT, MEMORY),
     picture=Picture(CPU_LEADER, "lines"),
     prepare=prepare,

@@ -69,7 +69,7 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
 
 BENCHMARK = Benchmark(
     name="secured",
-    question="What TLS costs: the same loads on two clusters side by side, one of which speaks it.",
+    question="The cost of TLS: the same workloads on two clusters, one with TLS and one without.",
     columns=LOAD_COLUMNS,
     picture=Picture(PER_SECOND),
     prepare=prepare,

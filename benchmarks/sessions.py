@@ -129,7 +129,7 @@ def percent(used: float | None, seconds: float) -> float | None:
 
 BENCHMARK = Benchmark(
     name="sessions",
-    question="What sessions cost that do nothing but live, with a timeout of 5 s, in CPU, log and memory.",
+    question="The CPU time, log growth and memory of idle sessions with a timeout of 5 s.",
     columns=(CPU_LEADER, CPU_FOLLOWER, CPU_CLIENTS, LOG, MEMORY),
     picture=Picture(CPU_LEADER, "lines"),
     prepare=prepare,

@@ -128,7 +128,7 @@ def used(directory: str, by: int) -> Iterator[None]:
     try:
         for user in users:
             if user.stdout is None or not user.stdout.readline():
-                raise BenchmarkError("a shared directory could not be opened; why is on stderr")
+                raise BenchmarkError("a shared directory could not be opened; see stderr for the reason")
         until = time.monotonic() + KEEPER_SECONDS
         while by > 1 and not is_kept(directory) and time.monotonic() < until:
             time.sleep(0.1)
@@ -183,7 +183,7 @@ async def output_of(text: str, directory: Path) -> bytes:
     )
     output, _ = await process.communicate()
     if process.returncode:
-        raise BenchmarkError("a program ended with an error; what went wrong is on stderr")
+        raise BenchmarkError("a program exited with an error; see stderr for the reason")
     return output
 
 
@@ -232,7 +232,7 @@ async def first_read(options: Options) -> Figures:
             async with CopycatClient(cluster.addresses) as client:
                 values = await client.create("m", DistributedMap[int, bytes])
                 if await values.get(keys[-1]) != VALUE:
-                    raise BenchmarkError("the server has lost what it had acknowledged")
+                    raise BenchmarkError("the server lost an acknowledged write")
                 took = time.perf_counter() - began
             used, memory = cpu_seconds(cluster.process_id(name)), resident({name: cluster.process_id(name)})
         finally:
@@ -247,7 +247,7 @@ async def first_read(options: Options) -> Figures:
 
 BENCHMARK = Benchmark(
     name="startup",
-    question="How long it takes to begin, and the memory in use once begun; of three servers, that of the largest.",
+    question="Startup time, and the memory in use after startup. For three servers, that of the largest server.",
     columns=(MILLISECONDS, CPU, MODULES, MEMORY),
     picture=Picture(MILLISECONDS),
     prepare=prepare,

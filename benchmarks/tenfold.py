@@ -186,8 +186,9 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
 BENCHMARK = Benchmark(
     name="tenfold",
     question=(
-        f"What one member takes with ten times as much in it, {VALUE_BYTES} B each, and how long a put of another "
-        "client takes during a backup, and while all is removed; of maps, while the session ends that used them."
+        f"One member with a large state and with ten times as much, {VALUE_BYTES} B per item: its memory, and the "
+        "latency of another client during a backup and while all items are removed. For maps, the session that used "
+        "them ends instead."
     ),
     columns=(MEMORY, BYTES_EACH, MEDIAN_MS, WORST_MS, PAUSE, RESTART),
     picture=Picture(PAUSE, "lines"),

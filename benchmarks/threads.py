@@ -86,7 +86,7 @@ def figures(latencies: list[float], seconds: float, cpu: float, puts: int = 1) -
 
 BENCHMARK = Benchmark(
     name="threads",
-    question="How many puts threads make that wait, and one loop that awaits; CPU of the whole process for each.",
+    question="The throughput of blocking puts and of awaited puts, and the CPU time of the process per put.",
     columns=(PER_SECOND, MEDIAN_MS, P99_MS, CPU),
     picture=Picture(PER_SECOND),
     prepare=prepare,

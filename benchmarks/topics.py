@@ -110,8 +110,8 @@ CPU_LISTENERS = Column("cpu_us_client", "listener µs", 1)
 BENCHMARK = Benchmark(
     name="topics",
     question=(
-        "How many messages are published and heard, by listeners that are a session each; milliseconds from publishing "
-        "to hearing; CPU per message heard."
+        "Messages published and delivered per second, to listeners with a session each; the milliseconds from "
+        "publication to delivery; and the CPU time per delivery."
     ),
     columns=(PUBLISHED, HEARD, MEDIAN_MS, P99_MS, CPU_LEADER, CPU_FOLLOWER, CPU_LISTENERS),
     picture=Picture(HEARD, "lines"),

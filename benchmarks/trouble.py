@@ -63,7 +63,7 @@ class Server:
             with suppress(OSError), socket.create_connection(("127.0.0.1", self._port)):
                 return
             time.sleep(PAUSE_SECONDS)
-        raise SystemExit(f"{self._command} has ended")
+        raise SystemExit(f"{self._command} exited during startup")
 
     def end(self) -> None:
         self._process.kill()

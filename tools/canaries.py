@@ -60,8 +60,8 @@ def _judges(findings: Iterable[Finding], canary: Canary) -> list[str]:
 def main() -> int:
     """Search for injected bugs (canaries), and print which checks found them. Exit with 1 if a search fails."""
     parser = argparse.ArgumentParser(prog="make canaries", description=main.__doc__)
-    parser.add_argument("--only", default="", metavar="TEXT", help="canaries with this text in their names")
-    parser.add_argument("--starts", type=int, default=STARTS, help="searches for each")
+    parser.add_argument("--only", default="", metavar="TEXT", help="search only for canaries whose names contain TEXT")
+    parser.add_argument("--starts", type=int, default=STARTS, help="the number of searches for each canary")
     options = parser.parse_args()
     chosen = [canary for canary in CANARIES if options.only.lower() in canary.name.lower()]
     failures = 0

@@ -22,10 +22,10 @@ MEMORY_MEBIBYTES_MAX = 1024
 def main() -> int:
     """Fuzz the targets one after another. Return 1 if any target failed, and 0 otherwise."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seconds", type=int, default=300, help="for all targets together (300)")
-    parser.add_argument("--only", metavar="NAME", nargs="+", help="these targets")
+    parser.add_argument("--seconds", type=int, default=300, help="the total time for all targets (300)")
+    parser.add_argument("--only", metavar="NAME", nargs="+", help="fuzz only these targets")
     parser.add_argument(
-        "--input", metavar="FILE", type=Path, help="try this alone, which the target of --only failed at"
+        "--input", metavar="FILE", type=Path, help="replay one failing input on the target given by --only"
     )
     options = parser.parse_args()
     from tests.fuzz.targets import TARGETS  # imported late, because the fuzzing process must instrument this import
@@ -39,7 +39,7 @@ def main() -> int:
         print(judge(lambda: target.read(data), len(data), *target.documented))
         return 0
     failed = [name for name in names if not holds(name, max(1, options.seconds // len(names)))]
-    print(f"{len(names) - len(failed)} of {len(names)} targets held" + "".join(f"; not {name}" for name in failed))
+    print(f"{len(names) - len(failed)} of {len(names)} targets passed" + "".join(f"; {name} failed" for name in failed))
     return 1 if failed else 0
 
 
@@ -57,7 +57,7 @@ def holds(name: str, seconds: int) -> bool:
         child, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace", check=False
     )
     runs = re.search(r"^Done (\d+ runs)", done.stdout, re.MULTILINE)
-    print(f"{name:16} {'held' if done.returncode == 0 else 'FAILED'}, {runs[1] if runs else 'stopped'}", flush=True)
+    print(f"{name:16} {'passed' if done.returncode == 0 else 'FAILED'}, {runs[1] if runs else 'stopped'}", flush=True)
     if done.returncode != 0:
         print(done.stdout[-4000:], flush=True)
     return done.returncode == 0

@@ -179,8 +179,12 @@ def attempt(trial: Trial, tests: Sequence[str], *, is_quick: bool) -> bool:
 
 def main() -> int:
     parser = ArgumentParser(description=__doc__, epilog="Other arguments are for pytest.", allow_abbrev=False)
-    parser.add_argument("--quick", action="store_true", help="what CI runs: about a minute for each Python")
-    parser.add_argument("--only", default="", help="such as 3.13, or oldest")
+    parser.add_argument(
+        "--quick", action="store_true", help="run only the tests that CI runs, about a minute for each Python"
+    )
+    parser.add_argument(
+        "--only", default="", help="run only the environments whose names contain this text, such as 3.13 or oldest"
+    )
     options, tests = parser.parse_known_args()
     versions = supported()
     pythons = {version: python for version in versions if (python := find(version))}

@@ -184,14 +184,14 @@ class ProcessDisk:
             InvariantError: If the process does not hold that lock.
         """
         if self._is_over:
-            raise AssertionError(f"{self.name} has ended, and writes {path}")
+            raise AssertionError(f"{self.name} wrote {path} after it had exited")
         directory, name = os.path.split(path)
         if os.path.basename(directory) == "clients":
             may = self.has_locked(path) or self._locks.get(os.path.dirname(directory)) is self
         else:
             may = self._locks.get(directory) is self or (name in (LOCK_FILE, NEXT_FILE) and self.has_locked(path))
         if not may:
-            problem = f"one holder: {self.name} writes {path}, and has not locked it"
+            problem = f"one holder: {self.name} wrote {path} without holding its lock"
             self._problems.append(problem)
             raise InvariantError(problem)
 

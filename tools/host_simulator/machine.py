@@ -98,7 +98,7 @@ class SharedMachine:
     def __init__(self, seed: int = 0, resources: Iterable[Any] = (), *, keepers: bool = False) -> None:
         loop = asyncio.get_running_loop()
         if not isinstance(loop, VirtualLoop):
-            raise ConfigurationError("a simulated machine lives on a VirtualLoop")
+            raise ConfigurationError("a simulated machine must run on a VirtualLoop")
         self.loop = loop
         self.streams = Streams(seed)
         self.disk = FaultyDisk()
@@ -234,7 +234,7 @@ class SharedMachine:
         for name in self.living:
             cc: Any = self.clients[name]
             if cc._session.session_id == session and not cc.is_closing:
-                self.problems.append(f"a will: that of {name} was executed at {self.loop.now:.3f} s, and it lives")
+                self.problems.append(f"a will: the session of live process {name} was closed at {self.loop.now:.3f} s")
 
     def _unhandled(self, _loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         if not self._is_over:
@@ -342,7 +342,7 @@ class SharedMachine:
         until = self.loop.now + KEEPER_END_SECONDS
         while staying := [name for name in self.keepers if not self.hosts[name].is_dead]:
             if self.loop.now > until:
-                self.problems.append(f"a keeper stays though no process is there: {', '.join(staying)}")
+                self.problems.append(f"a keeper stays although no process uses the directory: {', '.join(staying)}")
                 return
             await asyncio.sleep(0.01)
 

@@ -134,7 +134,7 @@ class Swarm:
             # No process served the directory, and this process could not open it. A real program would exit.
             self.machine.kill(name)
         elif error is not None and not (isinstance(error, ClosedError) and self.machine.clients[name].is_closing):
-            self.machine.problems.append(f"{name} could not begin, or not end: {error!r}")
+            self.machine.problems.append(f"{name} failed to start or to close: {error!r}")
 
     async def run(self, seconds: float) -> None:
         """Inject faults and replace exited processes until the simulation time reaches `seconds`."""
@@ -229,7 +229,9 @@ class Swarm:
 
         def put_back() -> None:
             if machine.directories.named is not None:
-                machine.problems.append("one directory: a process began another while it was away")
+                machine.problems.append(
+                    "one directory: a process created a new directory while the original was moved away"
+                )
             machine.put_back(directory)
 
         return put_back
@@ -244,7 +246,7 @@ class Swarm:
         is_away = self.machine.directories.named is None and moved == self._moved
         holder = self.machine.holder() if is_away else None
         if holder is not None and not self.machine.hosts[holder].is_paused:
-            self.machine.problems.append(f"one directory: {holder} holds it, and it is not at its path")
+            self.machine.problems.append(f"one directory: {holder} still serves the directory after it was moved")
 
     # -- recovery and final checks -------------------------------------------------------------------------------------
 
@@ -254,12 +256,12 @@ class Swarm:
         await asyncio.sleep(LONGEST + 2)
         hosts = machine.hosts
         under_way = self._under_way
-        await self._until(lambda: all(hosts[name].is_dead for name in under_way.values()), "processes to begin and end")
+        await self._until(lambda: all(hosts[name].is_dead for name in under_way.values()), "processes to start or exit")
         before = self.workload.counts.ok
         while len(machine.living) < 2:
             self.begin()
             await asyncio.sleep(0)
-        await self._until(lambda: self.workload.counts.ok > before + 5, "calls to be answered")
+        await self._until(lambda: self.workload.counts.ok > before + 5, "calls to succeed")
         self.workload.stop()
         await self._until(lambda: not self.workload.living, "pending calls to end")
         await self._inherit()
@@ -268,10 +270,10 @@ class Swarm:
             await machine.run_on("judge", self.workload.say_last(judge))
             await machine.run_on("judge", self.workload.conclude(judge))
         except CopycatError as error:
-            raise SimulationError(f"what there is cannot be read in the end: {error!r}") from error
-        await self._until(self.workload.is_settled, "all events to be heard")
+            raise SimulationError(f"the final state cannot be read: {error!r}") from error
+        await self._until(self.workload.is_settled, "all events to be delivered")
         if machine.has_keepers and self._able.isdisjoint(machine.living):
-            await self._until(lambda: machine.holder() in machine.keepers, "a keeper to hold")
+            await self._until(lambda: machine.holder() in machine.keepers, "a keeper to serve the directory")
         self._check()
 
     async def _inherit(self) -> None:
@@ -287,7 +289,7 @@ class Swarm:
         machine.kill(first, holder)
         await waiting
         if (waited := machine.loop.now - died) > BLINK_SECONDS:
-            raise SimulationError(f"a will: what {first} had locked when it died was free only after {waited:.1f} s")
+            raise SimulationError(f"a will: the lock of dead process {first} was released only after {waited:.1f} s")
 
     async def _lock(self, name: str) -> int:
         return await (await self.machine.clients[name].create("inherited", DistributedLock)).lock()

@@ -238,8 +238,8 @@ def judge(name: str, seed: int, count: int, workers: int) -> bool:
                 print(f"  survived: {mutant.path}:{mutant.line}\n{mutant.diff}", flush=True)
     percent = 100 * (counts["killed"] + counts["timeout"]) / len(mutants)
     print(
-        f"{name}: {percent:.0f} % killed: {counts['killed']} by a failing test, {counts['timeout']} by one that did "
-        f"not end; {counts['survived']} survived; seed {seed}",
+        f"{name}: {percent:.0f} % killed: {counts['killed']} by a failing test, {counts['timeout']} by a timeout; "
+        f"{counts['survived']} survived; seed {seed}",
         flush=True,
     )
     return percent >= float(SETTINGS["killed_percent_min"])
@@ -249,10 +249,12 @@ def main() -> int:
     parser = argparse.ArgumentParser(
         prog="make mutants", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--seed", type=int, default=secrets.randbelow(10_000), help="the same sample again")
-    parser.add_argument("--count", type=int, default=SETTINGS["count"], help="mutants of each package")
-    parser.add_argument("--package", choices=SETTINGS["packages"], help="this one only")
-    parser.add_argument("--workers", type=int, default=os.cpu_count() or 1, help="how many at a time")
+    parser.add_argument("--seed", type=int, default=secrets.randbelow(10_000), help="the seed that selects the sample")
+    parser.add_argument("--count", type=int, default=SETTINGS["count"], help="the number of mutants per package")
+    parser.add_argument("--package", choices=SETTINGS["packages"], help="test only this package")
+    parser.add_argument(
+        "--workers", type=int, default=os.cpu_count() or 1, help="the number of mutants to test in parallel"
+    )
     chosen = parser.parse_args()
     _, hard = resource.getrlimit(resource.RLIMIT_AS)
     resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES_MAX, hard))

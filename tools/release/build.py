@@ -64,7 +64,7 @@ def notes_of(changelog: str, release: str) -> str:
     if latest != release:
         raise ReleaseError(
             f"the latest release in CHANGELOG.md is {latest}, and src/copycat/util/release.py says {release}: "
-            "give both the number of this one"
+            "set both to the version that you are releasing"
         )
     upgrade = head[head.index("**To upgrade**") :]
     return without_links_to_files(f"# Copycat {release}\n\n{upgrade.strip()}\n\n{text.strip()}\n")

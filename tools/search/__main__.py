@@ -14,14 +14,16 @@ from tools.search.search import GROUNDS, Choice, SearchPart, run, search
 def main() -> int:
     """Inject every fault at every step of each workload. Exit with status 1 if an invariant is violated."""
     parser = argparse.ArgumentParser(prog="make search", description=main.__doc__)
-    parser.add_argument("only", nargs="*", help="grounds and workloads: core, members, writes, growth, …; else all")
-    parser.add_argument("--mishaps", type=int, default=1, metavar="N", help="in one run, at most (default: 1)")
-    parser.add_argument("--every", type=int, default=1, metavar="N", help="try only every n-th next mishap")
-    parser.add_argument("--kinds", default="", help="of mishaps, such as crash,drop (default: all)")
+    parser.add_argument("only", nargs="*", help="targets and workloads, such as core or writes (default: all)")
+    parser.add_argument(
+        "--mishaps", type=int, default=1, metavar="N", help="the maximum number of faults in one run (default: 1)"
+    )
+    parser.add_argument("--every", type=int, default=1, metavar="N", help="try only every N-th possible fault")
+    parser.add_argument("--kinds", default="", help="the fault types to try, such as crash,drop (default: all)")
     parser.add_argument("--processes", type=int, default=1, metavar="N")
-    parser.add_argument("--seconds", type=float, default=inf, help="for each workload; call again to continue")
-    parser.add_argument("--folder", type=Path, default=Path(".search"), help="where it stands what is done")
-    parser.add_argument("--run", metavar="PLAN", help="run this alone: a plan, or the name of a file with one")
+    parser.add_argument("--seconds", type=float, default=inf, help="the time limit per workload; run again to continue")
+    parser.add_argument("--folder", type=Path, default=Path(".search"), help="the directory in which progress is saved")
+    parser.add_argument("--run", metavar="PLAN", help="replay one plan, given as text or as the path of a .txt file")
     options = parser.parse_args()
     logging.disable(logging.CRITICAL)
     try:
@@ -44,7 +46,7 @@ def _chosen(only: list[str]) -> list[tuple[str, str]]:
     pairs = [(ground, workload) for ground, (_, workloads) in GROUNDS.items() for workload in workloads]
     known = {name for pair in pairs for name in pair}
     if not known.issuperset(only):
-        raise PlanError(f"there are {', '.join(sorted(known))}, not {' '.join(only)}")
+        raise PlanError(f"unknown target or workload in {' '.join(only)!r}; choose from {', '.join(sorted(known))}")
     grounds, workloads = [{*only} & names for names in ({*GROUNDS}, known - {*GROUNDS})]
     return [(g, w) for g, w in pairs if (not grounds or g in grounds) and (not workloads or w in workloads)]
 
@@ -72,8 +74,8 @@ def _search(options: argparse.Namespace, ground: str, workload: str) -> bool:
     tell(whole)
     print(
         f"{ground} {workload}: {whole.schedules:,} schedules, {whole.merged:,} of them merged, "
-        f"{whole.alike:,} left out as alike, {len(whole.findings)} kinds of findings, {monotonic() - began:.0f} s"
-        + (f"; {left} parts are left: call it again" if left else ""),
+        f"{whole.alike:,} skipped as equivalent, {len(whole.findings)} types of failure, {monotonic() - began:.0f} s"
+        + (f"; {left} parts remain: run the command again" if left else ""),
         flush=True,
     )
     return bool(whole.findings)

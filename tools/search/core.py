@@ -116,7 +116,7 @@ class SteppedCores(CoreCluster):
         heapq.heappop(self.queue)
         self.steps += 1
         if self.steps > STEPS_MAX:
-            raise SimulationError("a storm of messages")
+            raise SimulationError(f"message storm: the run took more than {STEPS_MAX} steps")
         if name:
             self.happen(name, event)
         elif event == "client":
@@ -160,7 +160,9 @@ class SteppedCores(CoreCluster):
         if isinstance(effect, ReadReady):
             latest = max(known for known in effect.tokens if isinstance(known, int))
             if effect.index < latest:
-                raise SimulationError(f"11: a read at {node.name} is as of {effect.index}, after one of {latest}")
+                raise SimulationError(
+                    f"11: a read at {node.name} has read index {effect.index}, but {latest} was committed"
+                )
         else:
             super().perform(node, effect)
 

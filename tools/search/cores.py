@@ -165,12 +165,16 @@ class FakeDisk:
     def apply(self, index: int) -> None:
         applied = self.state[-1][0] if self.state else 0
         ahead = [block for block in self.blocks if applied < block.last_index <= index]
-        check(not ahead or ahead[0].first_index == applied + 1, "nothing is left out when applying", applied)
+        check(not ahead or ahead[0].first_index == applied + 1, "applying skips no entries", applied)
         self.state += [(block.last_index, block.term, block.chain, block.body) for block in ahead]
 
     def discard(self, index: int) -> None:
         gone = [block for block in self.blocks if block.last_index <= index]
-        check(len(gone) <= self.durable and gone[-1].last_index == index, "only what is durable goes", index)
+        check(
+            len(gone) <= self.durable and gone[-1].last_index == index,
+            "only whole, durable blocks are discarded",
+            index,
+        )
         del self.blocks[: len(gone)]
         self.durable -= len(gone)
         self.base = (gone[-1].last_index, gone[-1].term, gone[-1].chain)
@@ -226,7 +230,10 @@ class FakeDisk:
             state = decode_state(data)
         except ValueError:
             return SnapshotSpoiled(effect.snapshot)
-        check(state[-1][:3] == (effect.snapshot.index, effect.snapshot.term, effect.snapshot.chain), "another snapshot")
+        check(
+            state[-1][:3] == (effect.snapshot.index, effect.snapshot.term, effect.snapshot.chain),
+            "the received snapshot matches its ID",
+        )
         self.keep(effect.snapshot, data)
         return SnapshotReceived(effect.snapshot, decode_list(data))
 
@@ -467,7 +474,9 @@ class CoreCluster:
 
     def perform(self, node: CoreNode, effect: Any) -> None:
         if isinstance(effect, Store):
-            check(effect.chain == crc32(effect.body, effect.chain_before), "a wrong chain")
+            check(
+                effect.chain == crc32(effect.body, effect.chain_before), "a stored block has the correct chain checksum"
+            )
             self.store(node, [FakeBlock(*(getattr(effect, f) for f in FakeBlock.__slots__))])
         elif isinstance(effect, StoreReceived):
             self.store(node, [block for block in effect.blocks if isinstance(block, FakeBlock)])
@@ -514,7 +523,7 @@ class CoreCluster:
         elif isinstance(effect, MembershipChanged):
             node.changes.append(effect.membership)
         else:
-            check(isinstance(effect, RoleChanged), "every effect is done", effect)
+            check(isinstance(effect, RoleChanged), "every type of effect is handled", effect)
 
     def store(self, node: CoreNode, blocks: list[FakeBlock]) -> None:
         node.blocks += blocks

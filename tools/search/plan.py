@@ -63,7 +63,7 @@ class Plan:
             return cls(ground, workload, tuple(Mishap(int(step), *words) for step, *words in mishaps))
         except (ValueError, TypeError):
             raise PlanError(
-                "a plan begins with a ground and a workload, such as `core writes`; each other line is a mishap, such "
+                "a plan begins with a target and a workload, such as `core writes`; each other line is a fault, such "
                 f"as `26 crash b VoteRequest`: {text!r}"
             ) from None
 

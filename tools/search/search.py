@@ -94,7 +94,7 @@ def first_mishaps(ground: str, workload: str, choice: Choice = ALL) -> list[Plan
     plan = Plan(ground, workload)
     outcome = GROUNDS[ground][0](plan, 1, None)
     if outcome.problem:
-        raise PlanError(f"{ground} {workload} fails without any mishap: {outcome.problem}")
+        raise PlanError(f"{ground} {workload} fails even without faults: {outcome.problem}")
     return [plan.then(mishap) for mishap in choice.of(outcome.branches)]
 
 

@@ -67,7 +67,7 @@ def faults(browser: Browser, page: Path, screenshots: Path | None = None) -> Ite
 
 def main(screenshots: Path | None) -> int:
     if not (every := pages()):
-        sys.exit("there is no site: make docs")
+        sys.exit("the site is not built: run make docs")
     if screenshots:
         screenshots.mkdir(parents=True, exist_ok=True)
     with Browser() as browser:
